@@ -24,10 +24,13 @@ from paceline.events import Record, Summary
 from paceline.hosts.starters.coordinating import Coordination
 from paceline.hosts.starters.coordinator_address import hold_ports
 from paceline.hosts.starters.hand_orders import HandLine, Takeover
+from paceline.hosts.starters.standby_worker import add_last_step
+from paceline.run_lock import hand_folder
 
 
-def main(parent: int, line: int) -> NoReturn:
-    """Trains, and exits with the run's exit code. ``line``: file descriptor of the socket to the hand ``parent``."""
+def main(parent: int, line: int, worker: int) -> NoReturn:
+    """Trains, and exits with the run's exit code. ``line``, ``worker``: file descriptors of the sockets to the hand
+    ``parent``, and to the worker that saves the last step."""
     die_with(parent)
     told = msgspec.json.decode(sys.stdin.buffer.read(), type=Takeover)
     order, to_hand = told.order, HandLine(socket.socket(fileno=line))
@@ -37,14 +40,18 @@ def main(parent: int, line: int) -> NoReturn:
 
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         assert address is not None
-        checkpoints = Checkpoints(order.directory)
+        checkpoints = Checkpoints(order.directory, job.keep or 2)
+        why = add_last_step(socket.socket(fileno=worker), hand_folder(order.directory, order.me), checkpoints)
         resume = checkpoints.load() if checkpoints.paths() else None
         for name in (past_passes.NAME, past_sums.NAME) if resume is None else ():
             (order.directory / name).unlink(missing_ok=True)
-        where = f"after step {resume.step:,}" if resume is not None else "from the start, as there is no checkpoint,"
+        where = "from the start, as there is no checkpoint,"
+        if resume is not None:
+            where = f"after step {resume.step:,}" if why is None else f"from the checkpoint of step {resume.step:,}"
         lost, workers = order.machines[told.lost].name, plural(len(there), "worker")
         run = Coordination(order, to_hand, ranks, len(there), hold_ports(address[0], job))
-        return run.run(resume, watch, f"{lost} is lost; {own.name} continues {where} with {workers}")
+        news = f"{lost} is lost; {own.name} continues {where} with {workers}"
+        return run.run(resume, watch, f"{news}: {why}" if why and job.pace.averages_gradients else news)
 
     begun = replace(decode_job(order.job), workers=len(there), track=None)  # this machine may have no login
     sys.exit(train(begun, Script(Path(own.script), own.args), ShowFlags(), engine))

@@ -15,11 +15,13 @@ from paceline.engine.steps.place import waits_in
 from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.hosts.allreduce.mirror import Undecided
 from paceline.hosts.allreduce.topology import Topology
+from paceline.hosts.last_step import LastStep
 from paceline.hosts.links.worker_link import Asked, Line
 from paceline.hosts.remote_final_weights import show_weights
 from paceline.hosts.remote_host import RemoteHost
 from paceline.hosts.remote_passes import LastDecided
 from paceline.hosts.remote_values import RemoteExchange
+from paceline.network.link_ends import Received
 from paceline.network.mail import Letters, send_packed
 from paceline.params.packing import Tensors
 from paceline.protocol import messages
@@ -52,6 +54,8 @@ class Caller:
         self.exchanges: list[RemoteExchange] = []
         self._buffers: list[Sequence[tuple[str, torch.Tensor]]] = []
         self.keeper = Keeper()
+        self.last_step: LastStep | None = None  # only in the standby's worker
+        self._is_in_step = False  # True while the script waits for the answer to an optimizer step
 
     @property
     def has_many_notes(self) -> bool:
@@ -68,10 +72,12 @@ class Caller:
                 for exchange in self.exchanges:
                     exchange.wait_for_device()
             self._send(call)
+            self._is_in_step = call.is_to(Calls.step_optimizer)
             answer = self.line.answer(self._heed)
+            self._is_in_step = False
             while self._undecided:
                 close = self._undecided.pop(0)
-                self._follow(close.exchange, close.follow)
+                self._follow(close.exchange, close.follow, close.position)
             self._take_status(answer.status)
         if answer.failure is not None:
             raise _raised(answer.failure)
@@ -80,11 +86,19 @@ class Caller:
         except msgspec.ValidationError as error:
             raise HostError(f"the coordinator gave {type(call).__name__} an invalid answer: {error}") from None
 
+    def end_step(self, step: int) -> None:
+        """Answers an optimizer step that the script waits in, in place of a coordinator that is lost. ``step``: the
+        run's last step. Any thread may call this."""
+        if self._is_in_step:
+            self._is_in_step, was = False, self.status
+            status = remote_messages.Status(step=step, deals=was.deals, workers=was.workers, first=was.first)
+            self._mail.put(Received(self.line.link, remote_messages.Answer(status, True), None))
+
     def _heed(self, asked: Asked) -> None:
         """Handles a request of the proxy that arrives while this worker waits for an answer."""
         if isinstance(asked, mirrors.Close):
             try:
-                self._follow(asked.exchange, asked.follow)
+                self._follow(asked.exchange, asked.follow, asked.position)
             except Undecided:
                 self._undecided.append(asked)
             return
@@ -164,11 +178,13 @@ class Caller:
         if has_ended and self._final_file is not None:
             self._final_file.keep_buffers()
 
-    def _follow(self, index: int, told: mirrors.Follow) -> None:
+    def _follow(self, index: int, told: mirrors.Follow, position: mirrors.Position | None = None) -> None:
         """Applies the coordinator's step to this host's copy of the parameters, too. Raises Undecided."""
         one = self._exchange(index)
         if not self._host.follow(one, told):
             return
+        if self.last_step is not None and position is not None:
+            self.last_step.note_step(position)
         if one.is_in_crew:  # the proxy has sent no gradients, and waits for no ``Took`` message
             if sent_bytes := self._host.count_bytes():
                 self.notes.has_sent(index, sent_bytes)

@@ -143,7 +143,13 @@ class RemoteSeat(Caller):
         described = describe_optimizer(optimizer, exchange.spec, with_rows)
         mark = 0 if self.status.joined else mark_of(exchange.parameters)
         described = msgspec.structs.replace(
-            described, memory=kind, members=members, crew=crew, replaces=replaces, mark=mark
+            described,
+            memory=kind,
+            members=members,
+            crew=crew,
+            replaces=replaces,
+            mark=mark,
+            is_standby=self.last_step is not None,
         )
         self.exchanges[index : index + 1] = [exchange]
         self._fill = lambda: self._send_first(exchange.parameters, optimizer)
@@ -248,6 +254,8 @@ class RemoteSeat(Caller):
 
     def _tell_of_loop(self, call: Any) -> Any:
         """Sends a call of ``ScriptLoops``: now, or with the next call if it needs no answer."""
+        if self.last_step is not None and call.is_to(Calls.border, Calls.begin_loop, Calls.end_loop):
+            self.last_step.note_border()
         is_due = call.is_to(Calls.border) and (self.status.saves or self.has_many_notes)
         if call.is_note and not is_due:
             return self._notes.append(call)

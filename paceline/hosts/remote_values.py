@@ -5,8 +5,8 @@ new parameters <-- remote_values.py <-- link <-- remote_values_proxy.py
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import torch
@@ -168,6 +168,14 @@ class RemoteExchange(RemoteGradients):
             raise HostError(f"exchange {self.index} must get parameters from remote servers, but there are none")
         with self._line.kept():
             self.spread.take_newest(told, lambda param: self.replica.shared[param])
+
+    # --- for a checkpoint of the mirror: as in ``Exchange`` ---
+
+    def shared_values(self) -> Iterator[tuple[str, torch.Tensor]]:
+        return zip((entry.name for entry in self.spec.table.entries), self.replica.shared, strict=True)
+
+    def shared_state(self) -> Iterator[tuple[str, dict[str, Any]]]:
+        return ((entry.name, self.memory.state.view(place)) for place, entry in enumerate(self.spec.table.entries))
 
     # --- what the script loads ---
 

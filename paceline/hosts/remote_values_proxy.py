@@ -22,6 +22,7 @@ from paceline.errors import ConfigError
 from paceline.hosts.allreduce.mirror_proxy import Forward
 from paceline.hosts.changed_rows import ChangedRows
 from paceline.hosts.host_push_proxy import leave
+from paceline.hosts.last_step_proxy import Positions
 from paceline.hosts.links.rebuild_optimizer import make, parameters_of, set_state
 from paceline.hosts.links.worker_link_proxy import ProxyConnection
 from paceline.hosts.remote_gradients_proxy import ProxyGradients
@@ -70,6 +71,7 @@ def wrap(
         )
     line.maps_memory = line.maps_memory or shares_memory
     made = ProxyExchange(exchange, index, asked, seat.context, line)
+    made.positions = Positions(seat, index) if asked.is_standby else None
     return made, (os.getpid(), collectives.kept) if shares_memory else None
 
 
@@ -88,6 +90,7 @@ class ProxyExchange(ProxyGradients):
         self._changed = ChangedRows(local.memory, local.spec)
         self._is_lead = context.rank == self._members[0]
         self._forward: Forward | None = None
+        self.positions: Positions | None = None  # only for the standby's worker
         if asked.memory in (mirrors.MIRROR, mirrors.HOST, mirrors.REDUCER):
             others = [worker for worker in range(context.job.workers) if worker not in self._members]
             link = line.link if self._is_lead and not asked.crew else None
@@ -258,8 +261,9 @@ class ProxyExchange(ProxyGradients):
         """Tells the worker to apply a step to its copy of the parameters, while the coordinator applies it too."""
         if self._told == told.number - 1 and not self._lacks_load(told):
             self._told = told.number
+            position = None if self.positions is None else self.positions.after(told.number)
             with suppress(LinkEnded):  # sending the next answer raises the error
-                self._link.send(mirrors.Close(self.index, told))
+                self._link.send(mirrors.Close(self.index, told, position))
 
     def has_sent(self, size_bytes: int) -> None:
         self._sent_bytes += size_bytes

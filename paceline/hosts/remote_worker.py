@@ -5,9 +5,11 @@
 
 from __future__ import annotations
 
+import socket
 from contextlib import suppress
 
 from paceline.engine.worker.worker import Worker
+from paceline.hosts.last_step import LastStep
 from paceline.hosts.remote_seat import RemoteSeat
 from paceline.network.link_ends import LinkEnded
 from paceline.protocol import messages
@@ -26,6 +28,10 @@ class RemoteWorker:
         """True if nothing more can be reported to the coordinator: the script has finished or failed, or the
         coordinator or a server is lost."""
         return self._line.is_over
+
+    def stand_by(self, hand: socket.socket) -> None:
+        """Makes this worker save the run's last step if its hand asks for that. Call it before the script runs."""
+        self._seat.last_step = LastStep(self._seat, hand)
 
     def printed(self, data: bytes) -> None:
         """Sends the script's output to the worker's log on the coordinator's host. Any thread may call this."""

@@ -187,7 +187,7 @@ class ExchangeMemory:
         self.fetched = column(1 + spec.servers)
         self.stages = column()  # state of each worker's last all-reduce on its device: ``Attempt.word``
         self.early = column()  # what each worker has averaged during backward: protocol/early_averages.py
-        self.held = column()  # 1 + the last step in the parameters on each worker's device; 0: none
+        self.held = column()  # 1 + the last step in the parameters on each worker's device, or in its mirror; 0: none
         # Three values: the number of failed all-reduces, 1 + the last step in the shared parameters, and 1 + the step
         # whose parameters another worker waits for.
         self.versions = column(3)

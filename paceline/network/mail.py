@@ -129,16 +129,18 @@ class Mail:
         self._most_bytes = most_bytes
         self.events: queue.SimpleQueue[Event] = queue.SimpleQueue()
         self._places: dict[str, memoryview] = {}
+        self._on_piece: dict[str, Callable[[], None] | None] = {}
         self._rooms: dict[str, memoryview] = {}
         self.on_took: Callable[[Took], None] = lambda took: None
         self._boxes: dict[str, bytearray] = {}
         self._boxes_bytes = 0
         self.received_bytes = 0
 
-    def expect(self, what: str, tensor: torch.Tensor) -> None:
-        """Receives tensors named ``what`` directly into ``tensor``. Do not use it while the peer may send one."""
+    def expect(self, what: str, tensor: torch.Tensor, on_piece: Callable[[], None] | None = None) -> None:
+        """Receives tensors named ``what`` directly into ``tensor``. Do not use it while the peer may send one. The
+        link's thread calls ``on_piece`` before it overwrites a part of the tensor."""
         if tensor.numel():
-            self._places[what] = as_bytes(tensor)
+            self._places[what], self._on_piece[what] = as_bytes(tensor), on_piece
 
     def make_room(self, what: str, tensor: torch.Tensor) -> None:
         """Makes received tensors named ``what`` arrive directly in ``tensor``. Smaller tensors fill its beginning."""
@@ -185,6 +187,8 @@ class Mail:
         if message.start < 0 or stop > len(room) or len(room) != message.total:
             return None
         self.received_bytes += size_bytes
+        if (on_piece := self._on_piece.get(message.what)) is not None:
+            on_piece()
         return room[message.start : stop]
 
     def _make_box(self, what: str, size_bytes: int) -> bytearray | None:

@@ -11,6 +11,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 
 from paceline.memory.system_calls import pidfd_open
@@ -31,7 +32,9 @@ model = torch.nn.ParameterDict({"counts": torch.zeros(SAMPLES), "end": torch.zer
 optimizer = torch.optim.Adam(model.parameters(), lr=1.0, betas=(0.0, 0.0), eps=1e-20)
 loader = torch.utils.data.DataLoader(torch.arange(SAMPLES), batch_size=4, shuffle=True)
 model, optimizer, loader = run.wrap(model, optimizer, loader)
+schedule, kept = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0), run.keep(steps=0)
 steps = open(f"{board}/steps-{open('machine').read()}", "a", buffering=1)
+sums = []
 for epoch in itertools.count(1):
     for numbers in loader:
         time.sleep(0.05)  # stands for the computing of a larger model
@@ -40,14 +43,19 @@ for epoch in itertools.count(1):
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
+        schedule.step()
+        kept.steps += 1
         run.log(loss=loss.item())
         if (now := model["counts"].sum().item()) > before:
             steps.write(f"{time.time()} {now:.0f}\\n")
+    sums.append(run.sum(model["counts"].sum().item() * run.is_main))
     if model["end"].item():
         break
 if run.is_main:
     counts = sorted(set(model["counts"].detach().round().tolist()))
-    json.dump({"epochs": epoch, "counts": counts}, open(f"{board}/result-{open('machine').read()}", "w"))
+    adam = optimizer.state_dict()["state"][0]["step"]
+    own = {"steps": [run.step, int(adam), schedule.last_epoch, kept.steps], "sums": sums}
+    json.dump({"epochs": epoch, "counts": counts} | own, open(f"{board}/result-{open('machine').read()}", "w"))
 """
 _ON_DISK = 'mount --bind "$0" "$1" && cd "$1" && shift && if [ -n "$UNREAD" ]; then exec >/dev/null; fi && exec "$@"'
 
@@ -66,13 +74,14 @@ class Machines:
         keys["UNREAD"] = "" if self.reads_output else "1"
         return self._runner.start_in(place, "-m", "paceline", *arguments, **keys)
 
-    def run(self, *options: str) -> Running:
-        """Starts the run on the first machine. Returns when all train, and the standby has a checkpoint."""
-        names = ",".join(["localhost", *(host.address for host in self.hosts[1:])])
-        words = ("--hosts", names, "--checkpoint-every", "3s", *options, "train.py", f"at:{self.board}")
+    def run(self, *options: str, every: str = "3s", each: int = 1) -> Running:
+        """Starts the run on the first machine, with ``each`` workers on every other. Returns when all train, and the
+        standby has a checkpoint if one is due ``every`` few seconds."""
+        names = ",".join(["localhost", *(host.address for host in self.hosts[1:] for _ in range(each))])
+        words = ("--hosts", names, "--checkpoint-every", every, *options, "train.py", f"at:{self.board}")
         running = self.paceline(0, "run", *words)
         self.await_steps(*range(len(self.hosts)))
-        if "none" not in options:
+        if "none" not in options and every.endswith("s"):
             self.await_copy(1)
         return running
 
@@ -82,6 +91,15 @@ class Machines:
         """Cuts the power: no other machine is told. ``plug`` boots the machine again."""
         self.hosts[machine].unplug()
         self.kill(machine)
+
+    def shut_down(self, machine: int) -> None:
+        """Ends all processes of a machine as systemd does, and then cuts the power."""
+        for pid in self._pids(machine):
+            for number in (signal.SIGTERM, signal.SIGHUP):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, number)
+        self.wait(lambda: not self._pids(machine), "the end of the machine's processes")
+        self.hosts[machine].unplug()
 
     def kill(self, machine: int) -> None:
         """Kills all processes of a machine at once, but for its SSH server."""
@@ -110,6 +128,11 @@ class Machines:
         lines = path.read_text().split("\n")[:-1] if path.exists() else []
         return [(float(at), int(counted)) for at, counted in map(str.split, lines)]
 
+    def repeated(self, machine: int) -> int:
+        """Returns by how many samples the model of a machine's worker has ever gone back."""
+        counted = [counted for _, counted in self.steps(machine)]
+        return max(before - after for before, after in pairwise(counted))
+
     def events(self, machine: int) -> str:
         return "".join(path.read_text() for path in self.disks[machine].glob("runs/*/events.jsonl"))
 
@@ -136,13 +159,14 @@ class Machines:
     def await_quiet(self) -> None:
         self.wait(lambda: not any(map(self._pids, range(len(self.hosts)))), "the end of all processes")
 
-    def finish(self) -> None:
+    def finish(self) -> dict:
         """Lets the script end. Checks that one model has counted each sample once per epoch, and no process is left."""
         (self.board / "end").touch()
         self.await_quiet()
         results = [json.loads(path.read_text()) for path in self.board.glob("result-*")]
         assert len(results) == 1, self.report()
         assert results[0]["counts"] == [results[0]["epochs"]], self.report()
+        return results[0]
 
     def wait(self, is_there: Callable[[], bool], what: str) -> None:
         until_s = time.monotonic() + WAIT_S

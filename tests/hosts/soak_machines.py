@@ -1,4 +1,4 @@
-"""Loses and cuts off random machines of a run for some minutes, and then counts each sample. Needs root and sshd.
+"""Loses, shuts down and cuts off random machines of a run for some minutes, then counts each sample. Needs root, sshd.
 
 python -m tests.hosts.soak_machines MINUTES [PACE [SEED]]
 """
@@ -34,19 +34,19 @@ def longest_pause_s(machines: Machines, others: list[int], since_s: float) -> fl
 def fault(machines: Machines, chance: random.Random) -> str:
     """Makes one fault, waits until the others train without that machine, and mends it. Returns what has happened."""
     leader = leader_of_all(machines)
-    victim, is_lost = chance.choice((leader, *_ALL)), chance.random() < 0.5
+    victim, how = chance.choice((leader, *_ALL)), chance.choice(("lost", "shut down", "cut off", "cut off"))
     others = [one for one in _ALL if one != victim]
     time.sleep(chance.uniform(0, 3))  # any moment of an epoch, and of a checkpoint
     began_s = time.time()
-    machines.lose(victim) if is_lost else machines.hosts[victim].unplug()
+    {"lost": machines.lose, "shut down": machines.shut_down}.get(how, lambda one: machines.hosts[one].unplug())(victim)
     machines.await_coordinator(others[0] if victim == leader else leader, *others)
     machines.await_steps(*others, count=100)
     pause_s = longest_pause_s(machines, others, began_s)
     machines.hosts[victim].plug()
-    if is_lost:
+    if how != "cut off":
         machines.paceline(victim, "attach")
     role = "the coordinator's" if victim == leader else "another"
-    return f"machine {victim} ({role}) {'lost' if is_lost else 'cut off'}: the others paused for {pause_s:.0f} s"
+    return f"machine {victim} ({role}) {how}: the others paused for {pause_s:.0f} s"
 
 
 def main(minutes: str, pace: str = "sync", seed: str = "0") -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import signal
 from collections.abc import Iterator
@@ -84,6 +85,57 @@ def test_the_last_machine_finishes_the_run(three: Machines, pace: str) -> None:
     three.finish()
 
 
+@pytest.mark.parametrize(("count", "each"), [(2, 1), (2, 2), (3, 1)])
+def test_at_sync_no_step_is_lost(tmp_path: Path, count: int, each: int) -> None:
+    with some_machines(count, tmp_path) as machines:
+        machines.run(every="1h", each=each)
+        machines.wait(lambda: machines.steps(1)[-1][1] > 1300, "two epochs")
+        for lost in range(count - 1):
+            machines.lose(lost)
+            machines.await_coordinator(*range(lost + 1, count))
+            if count - lost > 2:
+                machines.wait(lambda: "10.77.0.3 continues the run" in machines.events(2), "the next standby")
+        result = machines.finish()
+        assert machines.events(count - 1).count("continues after step") == count - 1, machines.report()
+        assert machines.repeated(count - 1) <= 0
+        assert len(set(result["steps"])) == 1  # of the run, Adam, its schedule, and run.keep
+        assert result["sums"] == [600 * epoch for epoch in range(1, result["epochs"] + 1)]
+
+
+def test_after_a_worker_was_lost_the_checkpoint_counts(three: Machines) -> None:
+    running = three.run()
+    three.lose(2)
+    running.until("worker 2 on 10.77.0.3 is lost")
+    three.await_steps(0, 1)
+    three.lose(0)
+    three.await_coordinator(1)
+    three.finish()
+    assert re.search("continues from the checkpoint of step .* gradients went through the coordinator", three.events(1))
+
+
+@pytest.mark.parametrize("pace", ["sync", "bounded:4"])
+def test_a_machine_that_shuts_down_hands_the_run_over(two: Machines, pace: str) -> None:
+    running = two.run("--pace", pace, every="1h")
+    running.until("10.77.0.2 continues the run")
+    two.await_steps(0, 1, count=40)
+    two.shut_down(0)
+    assert "10.77.0.2 continues the run" in running.end().err
+    two.await_coordinator(1)
+    assert two.repeated(1) <= 0
+    two.hosts[0].plug()
+    two.paceline(0, "attach")
+    two.await_coordinator(1, 0)
+    two.finish()
+
+
+def test_another_machine_that_shuts_down_does_not_stop_the_run(two: Machines) -> None:
+    running = two.run()
+    two.shut_down(1)
+    two.await_steps(0, count=100)
+    two.finish()
+    assert running.end().code == 0
+
+
 def test_one_cut_cable_changes_no_coordinator(three: Machines) -> None:
     running = three.run()
     three.hosts[0].cut_from(three.hosts[1])
@@ -131,7 +183,7 @@ def test_machines_that_cannot_reach_each_other_are_named(three: Machines) -> Non
 
 
 def test_a_run_without_a_checkpoint_begins_again(two: Machines) -> None:
-    words = ("--hosts", "localhost,10.77.0.2", "train.py", f"at:{two.board}")
+    words = ("--hosts", "localhost,10.77.0.2", "--pace", "bounded:4", "train.py", f"at:{two.board}")
     two.paceline(0, "run", *words).until("if 10.77.0.1 is lost, 10.77.0.2 continues the run")
     two.await_steps(0, 1)
     two.lose(0)

@@ -14,11 +14,11 @@ import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import msgspec
 import torch
-from torch import nn
+from torch import nn, optim
 
 from paceline.engine.checkpoint.checkpoints import Checkpoints
 from paceline.engine.checkpoint.other_pace import counted_for
@@ -36,6 +36,17 @@ from paceline.protocol import messages
 
 Own: TypeAlias = "tuple[dict[str, Any], Tensors, bool]"  # document, tensors, True if this rank has saved them
 TensorGroups = Mapping[str, Mapping[str, torch.Tensor]]
+
+
+class SavedTensors(Protocol):
+    """The parameters and state of one wrapped optimizer: in the run's shared memory, or in another host's mirror."""
+
+    optimizer: optim.Optimizer
+    parameters: list[nn.Parameter]
+
+    def shared_values(self) -> Iterator[tuple[str, torch.Tensor]]: ...
+
+    def shared_state(self) -> Iterator[tuple[str, dict[str, Any]]]: ...
 
 
 def send(channel: Channel, number: int, step: int, groups: TensorGroups, documents: Mapping[str, Any]) -> None:
@@ -98,7 +109,7 @@ def unpack(layout: bytes, fd: int) -> tuple[dict[str, Tensors], dict[str, Any]]:
     return groups, {stem: msgspec.json.decode(document) for stem, document in encoded.items()}
 
 
-def shared_groups(exchanges: Sequence[Exchange], models: Sequence[nn.Module]) -> dict[str, Tensors]:
+def shared_groups(exchanges: Sequence[SavedTensors], models: Sequence[nn.Module]) -> dict[str, Tensors]:
     """Returns the tensors for the files "model" and "optimizer". They are aliases: copy them before the next step."""
     model: Tensors = {}
     for index, exchange in enumerate(exchanges):
@@ -136,7 +147,7 @@ def _saved(tensor: Any) -> torch.Tensor:
     return saved
 
 
-def _remote(exchange: Exchange) -> list[tuple[str, Any]]:
+def _remote(exchange: SavedTensors) -> list[tuple[str, Any]]:
     """Returns (name, parameter) for those of the optimizer's parameters whose values are in another process."""
     given = [parameter for group in exchange.optimizer.param_groups for parameter in group["params"]]
     return [(parameter.home.name, parameter) for parameter in given if is_remote(parameter)]

@@ -16,7 +16,7 @@ _NAMES: dict[int, str] = {signal.SIGINT: "Ctrl-C"}
 
 class Interrupts:
     """Counts requests to stop the run: after the first, workers finish their step; after the second, they are killed.
-    Further SIGTERMs do not count, since SLURM for example sends SIGTERM repeatedly."""
+    Only the first SIGTERM or SIGHUP counts: SLURM sends SIGTERM repeatedly, and systemd sends both at a shutdown."""
 
     def __init__(self) -> None:
         self.times = 0
@@ -39,7 +39,7 @@ class Interrupts:
         return heard(numbers, self._take)
 
     def count(self, number: int) -> None:
-        by_machine = number not in (signal.SIGINT, signal.SIGHUP)
+        by_machine = number != signal.SIGINT
         self.number = self.number or number
         self.times += not (by_machine and self._is_terminated)
         self._is_terminated = self._is_terminated or by_machine

@@ -290,6 +290,18 @@ class SeatSteps(Parts):
         leading = self.progress.lead.tell(self.progress.pushes_a_step)
         return told | {"leading": leading, "hash_seed": os.environ.get("PYTHONHASHSEED")}
 
+    def state_after(self, index: int, number: int) -> dict[str, Any]:
+        """Returns the ``state.json`` of a checkpoint after synchronous step ``number`` of optimizer ``index``. Call it
+        under the run's lock, when all gradients of the step are there, and before this worker has applied it."""
+        lead, memory = self.progress.lead, self.exchanges[index].memory
+        for worker in range(self._board.width):
+            self.settling.settle_place(worker, memory.data_position(worker, number))
+        state, counts = self._position(), [exchange.numbers() for exchange in self.exchanges]
+        counts[index]["number"] = number
+        if lead.leads(index):
+            state["leading"] = index, lead.in_run(number), number
+        return state | {"step": state["leading"][1], "exchanges": counts, "pace": str(self._pace)}
+
     def _tell_left_out(self, *, at_end: bool = False) -> None:
         """Warns the user about models, optimizers and loaders that the script has not wrapped."""
         if self.left_out is None or self.rank or not self.has_joined or self.num_workers == 1:

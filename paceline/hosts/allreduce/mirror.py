@@ -45,11 +45,13 @@ def arithmetic() -> str:
     return f"{torch.backends.cpu.get_cpu_capability()}, torch {torch.__version__}, rows {rows}"
 
 
-def expect_values(mail: Mail, index: int, memory: ExchangeMemory, table: TensorTable) -> None:
+def expect_values(
+    mail: Mail, index: int, memory: ExchangeMemory, table: TensorTable, on_piece: Callable[[], None] | None = None
+) -> None:
     """Makes the parameters and state of optimizer ``index`` arrive directly in ``memory``."""
     for vector in table.sizes:
-        mail.expect(f"parameters/{index}/{vector}", memory.params[vector])
-    mail.expect(f"state/{index}", memory.state_bytes())
+        mail.expect(f"parameters/{index}/{vector}", memory.params[vector], on_piece)
+    mail.expect(f"state/{index}", memory.state_bytes(), on_piece)
 
 
 def sources_of(
@@ -84,11 +86,22 @@ class Mirror:
     ) -> None:
         self.memory, self._spec, self._index, self._rank, self._reducers = memory, spec, index, rank, reducers
         self._stepper: Stepper | None = None
+        self.members: tuple[int, ...] = (rank,)  # the workers that update this copy
+
+    @property
+    def whole_step(self) -> int | None:
+        """The step after which this copy has all parameters and state. None while it changes, and from when the
+        coordinator begins to send values until the next step."""
+        held = {self.memory.held[member] for member in self.members}
+        return held.pop() - 1 if len(held) == 1 and held != {0} else None
+
+    def _begin_change(self) -> None:
+        self.memory.held[self._rank] = 0
 
     def expect(self, mail: Mail) -> None:
         """Makes received parameters, optimizer state and gradients arrive directly in ``memory``."""
         table, memory, index = self._spec.table, self.memory, self._index
-        expect_values(mail, index, memory, table)
+        expect_values(mail, index, memory, table, self._begin_change)
         for worker, slot in enumerate(memory.slots):
             if worker == self._rank:
                 continue
@@ -128,7 +141,9 @@ class Mirror:
             # No undo log (``saves=False``): after a crash, nobody uses this copy of the parameters.
             self._stepper = Stepper(shards, self.memory, saves=False, sources=by_host)
         contributors = tuple(source[0] for source in told.sources)
+        self._begin_change()
         self._stepper.update_share(told.number, contributors, share, shares)
+        self.memory.held[self._rank] = 1 + told.number
 
 
 class HostMirror(Mirror):

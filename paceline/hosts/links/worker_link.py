@@ -48,6 +48,7 @@ class Line:
         self.awaits = False  # True from a call until its answer: meanwhile, no other call can be sent
         self.is_ending = False  # True once this process was told to stop, or has lost the coordinator
         self.link: Link  # set when the connection is made
+        self.delays_exit = threading.Lock()  # while a thread holds it, a lost link does not end the process
         self._said = threading.Lock()
         self.start_clock()
         # Tests run workers as threads, which must not kill the process.
@@ -127,7 +128,8 @@ class Line:
         """Ends the process with SystemExit. Prints the reason unless another thread has."""
         self._say(f"it lost the connection to the run: {reason}")
         self.is_over = self.is_ending = True
-        raise SystemExit(STOPPED)
+        with self.delays_exit:
+            raise SystemExit(STOPPED)
 
     def _end_soon(self, why: str) -> None:
         self.is_ending = True
@@ -144,5 +146,6 @@ class Line:
                 sys.stderr.flush()
 
     def _end_by_force(self) -> None:
-        if not self.is_over:
-            os._exit(STOPPED)
+        with self.delays_exit:
+            if not self.is_over:
+                os._exit(STOPPED)

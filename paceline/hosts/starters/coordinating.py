@@ -15,7 +15,7 @@ from paceline.engine.checkpoint.checkpoints import Loaded
 from paceline.engine.launcher.run_local import run_local
 from paceline.engine.process.program import Script
 from paceline.engine.process.setup import decode_job
-from paceline.errors import NotBack, PacelineError, UsageError
+from paceline.errors import HostError, NotBack, PacelineError, UsageError
 from paceline.events import Metric, Notice, Record, Started, Summary, read_records
 from paceline.hosts.links.proxy_door import Door
 from paceline.hosts.starters.coordinator_address import ports_of
@@ -98,6 +98,9 @@ class Coordination:
             if hands.winner is not None:
                 (order.directory / "summary.json").unlink(missing_ok=True)  # the run has not ended
                 raise Yielded(order.machines[hands.winner].name, order.directory) from None
+            if hands.heir is not None:
+                what = f"this machine shuts down, and {hands.heir} continues the run"
+                raise HostError(what, fix="to join it again later: paceline attach") from None
             if isinstance(error, NotBack):
                 error.why = hands.refusal or error.why
                 error.fix = "check that machine; --return-timeout S waits longer for it"
@@ -129,6 +132,7 @@ class _Tasks:
         ranks = self._ranks[: job.workers] if rank < job.workers else self._ranks
         hosts = tuple(order.machines[other].host for other in ranks)
         is_needed = rank < job.workers and len(set(hosts)) > 1 and (job.workers > 2 or job.codec != "none")
+        standby = min(set(self._ranks[: job.workers]) - {order.me}, default=None)
         if self._store is None and is_needed:  # two workers need none
             self._store = serve_store(door.host)
         return ActorTask(
@@ -149,4 +153,5 @@ class _Tasks:
             seed=job.seed,
             hosts=hosts,
             gpu=self._ranks[:rank].count(number),
+            is_standby=order.has_standby and number == standby and rank == ranks.index(number),
         )

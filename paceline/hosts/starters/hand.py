@@ -10,6 +10,7 @@ workers.
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -47,7 +48,8 @@ from paceline.hosts.starters.hand_orders import (
     View,
     saved_order,
 )
-from paceline.hosts.starters.run_copies import CopyReceiver, CopySender, Trouble
+from paceline.hosts.starters.run_copies import CopyReceiver, CopySender, CopySenders, Trouble
+from paceline.hosts.starters.standby_worker import StandbyWorker
 from paceline.hosts.starters.worker_processes import Processes, start_worker
 from paceline.network.link import Link
 from paceline.network.link_ends import Event, PeerConnected, Received
@@ -59,6 +61,7 @@ MODULE = "paceline.hosts.starters.hand"
 _SUCCESSOR = "paceline.cli.successor"
 _TICK_S = 1.0
 _SOON_S = 0.2
+_HANDOVER_S = 60.0  # time limit for sending the last checkpoint at a shutdown; systemd waits for 90 s
 _LAST_S = 3.0  # time limit for sending the last lines of the run's files
 
 
@@ -72,6 +75,7 @@ class Hand:
         self._rules = Succession(order.me, workers, order.fewest if order.has_standby else None, leads=bool(line))
         self._steps = SimpleQueue[Callable[[], None]]()  # what the main thread does next
         self._workers = Processes(lambda over: self._steps.put(partial(self._worker_ended, over)))
+        self._last_step = StandbyWorker(self._folder)
         self._control = ScaleSocket(self._folder)  # for ``paceline stop``
         self._links = HandLinks(order, _own_address(order), lambda event: self._steps.put(partial(self._heard, event)))
         self._order = order
@@ -83,14 +87,18 @@ class Hand:
         self._successor: subprocess.Popen[bytes] | None = None  # the coordinator, unless that is ``paceline run``
         self._view: View | None = None
         self._trained: TrainedSoFar | None = None
-        self._senders = list[CopySender]()
+        self._senders = CopySenders()
         self._standby: int | None = None
+        self._shuts_down = False  # True after SIGTERM
+        self._handover_s: float | None = None  # until when the last checkpoint is sent; None: no handover has begun
         if line is not None:
             self._listen(line)
 
     def run(self) -> None:
         """Blocks until the run is over for this machine."""
         threading.Thread(target=self._receive_copies, daemon=True).start()
+        signal.signal(signal.SIGTERM, lambda *_: self._steps.put(self._shut_down))
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # systemd sends it after SIGTERM; workers inherit this
         self._name_coordinator()
         due_s = time.monotonic()
         while not self._rules.is_over:
@@ -108,6 +116,8 @@ class Hand:
         self._control.turn(self._answer)
         rules.is_free = not is_locked(self._directory)
         rules.tick()
+        if self._handover_s is not None and (time.monotonic() > self._handover_s or self._senders.wait(0.0)):
+            rules.shut_down()
         if rules.leads and self._line is None and not rules.is_over:
             self._take_over(before)
         self._links.tell_all(rules.beat)
@@ -141,17 +151,18 @@ class Hand:
             self._workers.end()
             self._name_coordinator()
         self._hears = rules.hears
-        if self._line is None:
+        if self._line is None or rules.is_over:
             return
         self._standby = standby = rules.standby
         is_ready = standby is not None and rules.offer_of(standby) != NO_COPY
         view = View(self._links.address, tuple(rules.present), standby if is_ready else None, rules.stops)
+        view = replace(view, shuts_down=self._shuts_down)
         if view != self._view:
             self._view = view
             self._line.send(view)
-        for sender in self._senders if self._trained is not None else ():
-            if sender.ident is None:
-                sender.start()
+        self._senders.hand_over(view.heir is not None)
+        if self._trained is not None:
+            self._senders.start()
 
     def _name_coordinator(self) -> None:
         with suppress(OSError):
@@ -159,13 +170,8 @@ class Hand:
 
     def _end(self) -> None:
         self._workers.end()
-        until_s = time.monotonic() + _LAST_S
-        for sender in self._senders:
-            sender.finish()
-            if sender.ident is None:
-                sender.start()
-        for sender in self._senders:
-            sender.join(max(until_s - time.monotonic(), 0.0))
+        self._senders.finish()
+        self._senders.wait(_LAST_S)
         self._links.tell_all(self._rules.beat)
         self._links.close()
         self._control.close()
@@ -176,9 +182,18 @@ class Hand:
                 self._successor.wait(_LAST_S)
         if self._rules.beat.has_ended or self._rules.stops:  # else ``paceline attach`` may find the run later
             self._order.forget()
-        is_done = any(one.status == "done" for one in read_records(self._directory / "summary.json", Summary))
-        if is_done and not decode_job(self._order.job).keeps_checkpoints:
+        if self._has_finished and not decode_job(self._order.job).keeps_checkpoints:
             Checkpoints(self._directory).clear()
+
+    @property
+    def _has_finished(self) -> bool:
+        return any(one.status == "done" for one in read_records(self._directory / "summary.json", Summary))
+
+    def _shut_down(self) -> None:
+        """Handles SIGTERM. A leader first makes its coordinator save a checkpoint, which the standby continues from."""
+        self._shuts_down = True
+        if self._line is None:
+            self._rules.shut_down()
 
     # --- other hands ---
 
@@ -205,7 +220,8 @@ class Hand:
 
     def _start(self, start: Start) -> None:
         if start.machine == self._me:
-            self._workers.add(start.task.number, start.attempt, start_worker(start.task))
+            process = self._last_step.start(start.task) if start.task.is_standby else start_worker(start.task)
+            self._workers.add(start.task.number, start.attempt, process)
         elif self._line is not None and not self._links.send(start.machine, replace(start, term=self._rules.term)):
             self._line.send(Over(start.task.number, start.attempt, NOT_REACHED, "its machine does not answer"))
 
@@ -249,12 +265,21 @@ class Hand:
             return
         match message:
             case None:
-                self._rules.coordinator_ended()
+                self._coordinator_ended()
             case Start():
                 self._start(message)
             case TrainedSoFar():
                 self._trained = message
                 self._rules.trained(message.samples)
+
+    def _coordinator_ended(self) -> None:
+        if self._view is None or self._view.heir is None or self._has_finished:
+            self._senders.hand_over(False)
+            self._rules.coordinator_ended()
+        else:  # this hand still sends beats until the standby has the checkpoint
+            (self._directory / "summary.json").unlink(missing_ok=True)  # the run has not ended
+            self._handover_s = time.monotonic() + _HANDOVER_S
+            self._senders.finish()
 
     def _samples_at(self, step: int) -> int:
         """Estimates how many samples the run had trained on at ``step``."""
@@ -269,24 +294,24 @@ class Hand:
         there = saved_order(hand_folder(self._directory, other))
         is_shared = there is not None and there.name == self._order.name
         new = CopySender(link, self._directory, lambda: self._standby == other, self._samples_at, is_shared=is_shared)
-        self._senders = [*(sender for sender in self._senders if sender.link.ended is None), new]
+        self._senders.add(new)
 
     def _take_over(self, lost: int) -> None:
+        answers = self._last_step.ask(self._workers)
         self._workers.end()
         if self._copies is not None:
             self._copies.close(_SOON_S)
         told = Takeover(replace(self._order, addresses=tuple(self._links.addresses)), tuple(self._rules.part), lost)
         mine, its = socket.socketpair()
-        with its, (self._folder / "coordinator.log").open("ab") as log:
-            fd = its.fileno()
-            self._successor = start_process(_SUCCESSOR, told, os.getpid(), fd, stdout=log, stderr=log, pass_fds=(fd,))
+        with its, answers, (self._folder / "coordinator.log").open("ab") as log:
+            fds = its.fileno(), answers.fileno()
+            self._successor = start_process(_SUCCESSOR, told, os.getpid(), *fds, stdout=log, stderr=log, pass_fds=fds)
         self._listen(HandLine(mine))
 
     def _yield(self, line: HandLine) -> None:
         """Ends this machine's coordinator, since another one has trained on more samples."""
         self._workers.end()
-        for sender in self._senders:
-            sender.link.end("this machine does not coordinate any more")
+        self._senders.end("this machine does not coordinate any more")
         with suppress(PacelineError):
             self._rules.saved = self._samples_at(max(map(step_of, Checkpoints(self._directory).paths()), default=0))
         self._has_yielded = self._successor is None
@@ -294,7 +319,7 @@ class Hand:
         if self._successor is not None:
             self._successor.kill()
             self._successor.wait()
-        self._line, self._successor, self._senders = None, None, []
+        self._line, self._successor = None, None
 
 
 def _own_address(order: Order) -> tuple[str, int]:

@@ -114,6 +114,12 @@ class View(msgspec.Struct, frozen=True, tag=4):
     standby: int | None = None  # the machine that can continue the run now
     stops: bool = False  # True once the user has asked to stop the run
     winner: int | None = None  # the machine to whose coordinator this one must yield
+    shuts_down: bool = False  # True once the leader has got SIGTERM
+
+    @property
+    def heir(self) -> int | None:
+        """The machine that will continue the run because this one shuts down."""
+        return self.standby if self.shuts_down and not self.stops else None
 
 
 class UserLine(msgspec.Struct, frozen=True, tag=5):

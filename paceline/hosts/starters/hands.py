@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import math
 import os
+import signal
 import subprocess
 import threading
 import time
@@ -76,6 +77,7 @@ class Hands(threading.Thread):
         self.trained: TrainedSoFar | None = None  # set by the caller once the run has begun
         self.refusal = ""  # why a lost worker could not be started again
         self.winner: int | None = None  # the machine to whose coordinator this one has yielded
+        self.heir: str | None = None  # name of the machine that continues the run, if this one shuts down
 
     def begin(self, report: int) -> None:
         """``report``: file descriptor for reading the reports of proxies."""
@@ -165,6 +167,11 @@ class Hands(threading.Thread):
             self.tell(f"if {self._called(self._order.me)} is lost, {self._called(view.standby)} continues the run")
         if view.stops and not before.stops:
             self._requests.append(messages.Interrupt(1))
+        self.heir = None if view.heir is None else self._called(view.heir)
+        if view.shuts_down and not before.shuts_down:
+            if self.heir is not None:
+                self.tell(f"{self._called(self._order.me)} shuts down; {self.heir} will continue the run")
+            os.kill(os.getpid(), signal.SIGTERM)  # counts once, also if the system has sent it to this process too
 
     def _change_workers(self) -> None:
         """Gives up the workers of lost machines, if enough are left. They join again when their machine is back."""

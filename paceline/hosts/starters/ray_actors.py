@@ -57,6 +57,7 @@ class ActorTask(msgspec.Struct, frozen=True):
     seed: int
     hosts: tuple[str, ...] = ()  # by rank: the host of each worker, if several hosts average gradients
     gpu: int = 0  # the worker's number among those of its host that see the same GPUs
+    is_standby: bool = False  # the worker saves the run's last step if the coordinator's machine is lost
 
 
 class Actor:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import socket
 import sys
 import threading
 from datetime import timedelta
@@ -37,8 +38,9 @@ _CONNECT = timedelta(seconds=30)
 _LAST_S = 2.0  # time limit for sending the last output
 
 
-def main(parent: int) -> NoReturn:
-    """Runs the worker, pipeline stage or server described on standard input. Ends with process ``parent``."""
+def main(parent: int, hand: int = -1) -> NoReturn:
+    """Runs the worker, pipeline stage or server described on standard input. Ends with process ``parent``. ``hand``:
+    file descriptor of a socket to this machine's hand, for the standby's worker."""
     die_with(parent)
     task = msgspec.json.decode(sys.stdin.buffer.read(), type=ActorTask)
     door = task.door
@@ -59,6 +61,8 @@ def main(parent: int) -> NoReturn:
     except PacelineError as error:
         sys.stderr.write(f"error: {error}\n")
         sys.exit(error.exit_code)
+    if hand >= 0 and isinstance(worker, RemoteWorker):
+        worker.stand_by(socket.socket(fileno=hand))
     life = ExitHandler(worker, None)
     try:
         stages = None if place is None else Stages(place)

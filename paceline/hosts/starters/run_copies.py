@@ -91,6 +91,7 @@ class CopySender(threading.Thread):
         self._checkpoint: str | None = None  # name of the one that was sent; "" if there was none
         self._due_s = 0.0  # time from which the next checkpoint may be sent
         self._is_last = threading.Event()
+        self.hands_over = False  # True if the run goes on without this machine: the last checkpoint is sent, no summary
 
     def finish(self) -> None:
         """Makes the thread send the last lines, and close the link."""
@@ -105,6 +106,9 @@ class CopySender(threading.Thread):
                         self._send_checkpoint()
                 self._is_last.wait(_EVERY_S)
             self._send_files()
+            if self.hands_over and self._is_standby():
+                with suppress(OSError, PacelineError):
+                    self._send_checkpoint()
             self.link.close()
 
     def _send_files(self) -> None:
@@ -114,6 +118,8 @@ class CopySender(threading.Thread):
         for name in _REWRITTEN:  # read first and sent last: a summary must not arrive before the last lines
             with suppress(OSError):
                 rewritten[name] = (self._directory / name).read_bytes()
+        if self.hands_over:
+            rewritten.pop("summary.json", None)
         logs = (f"logs/{path.name}" for path in self._directory.glob("logs/*"))
         for name in filter(_GROWING.fullmatch, ("events.jsonl", "metrics.jsonl", *logs)):
             with suppress(OSError), (self._directory / name).open("rb") as file:
@@ -151,6 +157,43 @@ class CopySender(threading.Thread):
             self.link.flush()
             self._due_s = began_s + (time.monotonic() - began_s) / _SHARE
         self._checkpoint = name
+
+
+class CopySenders:
+    """The leader's senders, one for each other machine."""
+
+    def __init__(self) -> None:
+        self._senders = list[CopySender]()
+
+    def add(self, new: CopySender) -> None:
+        self._senders = [*(sender for sender in self._senders if sender.link.ended is None), new]
+
+    def start(self) -> None:
+        for sender in self._senders:
+            if sender.ident is None:
+                sender.start()
+
+    def hand_over(self, is_so: bool) -> None:
+        for sender in self._senders:
+            sender.hands_over = is_so
+
+    def finish(self) -> None:
+        for sender in self._senders:
+            sender.finish()
+        self.start()
+
+    def wait(self, timeout_s: float) -> bool:
+        """Waits until all have sent their last piece, and returns whether they have. Call ``finish`` first."""
+        until_s = time.monotonic() + timeout_s
+        started = [sender for sender in self._senders if sender.ident is not None]
+        for sender in started:
+            sender.join(max(until_s - time.monotonic(), 0.0))
+        return not any(sender.is_alive() for sender in started)
+
+    def end(self, reason: str) -> None:
+        for sender in self._senders:
+            sender.link.end(reason)
+        self._senders = []
 
 
 class CopyReceiver:

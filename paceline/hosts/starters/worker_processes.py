@@ -34,6 +34,10 @@ class Processes:
                 process.kill()
                 process.wait()
 
+    def release(self, rank: int) -> None:
+        """Forgets a process, which will end by itself."""
+        self._running.pop(rank, None)
+
     def _follow(self, rank: int, attempt: int, process: subprocess.Popen[bytes]) -> None:
         assert process.stdout is not None
         said = b""
@@ -46,12 +50,15 @@ class Processes:
             self._tell(Over(rank, attempt, code, said.decode(errors="replace").strip()))
 
 
-def start_worker(task: ActorTask) -> subprocess.Popen[bytes]:
-    """Starts a worker on this machine. The worker ends with the thread that calls this."""
+def start_worker(task: ActorTask, *descriptors: int) -> subprocess.Popen[bytes]:
+    """Starts a worker on this machine. The worker ends with the thread that calls this. ``descriptors``: of the
+    socket to the standby's worker, if this is that worker."""
     return start_process(
         "paceline.hosts.starters.ray_process",
         task,
         os.getpid(),
+        *descriptors,
+        pass_fds=descriptors,
         env=os.environ | {"PYTHONHASHSEED": task.hash_seed},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

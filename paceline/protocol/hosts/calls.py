@@ -52,6 +52,7 @@ class SharedOptimizer(msgspec.Struct, frozen=True, array_like=True):
     crew: Sequence[Number] = ()
     replaces: Number | None = None  # index of the optimizer before the script wrapped it again with other parameters
     mark: Number = 0  # hash of the parameters of a joining worker, whose script may have loaded its own checkpoint
+    is_standby: bool = False  # the worker needs a ``Position`` with each step
 
 
 class Pushed(msgspec.Struct, frozen=True, array_like=True):

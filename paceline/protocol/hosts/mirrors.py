@@ -69,10 +69,20 @@ def mistaken(told: Follow, workers: int, parameters: int, settings_bytes: int) -
     return None
 
 
+class Position(msgspec.Struct, frozen=True, array_like=True):
+    """What a checkpoint of a step needs besides tensors and the script's state. Only the standby's worker gets it."""
+
+    state: bytes  # the checkpoint's ``state.json``
+    sums_start: Number  # where ``sums`` belongs in the run's file of ``run.sum`` results
+    sums: bytes
+    sums_end: Number  # the size of that file
+
+
 class Close(OfExchange, frozen=True, tag=67):
     """Makes a worker apply a step to its copy of the parameters, at the same time as the coordinator. Answer: Took."""
 
     follow: Follow
+    position: Position | None = None
 
 
 class Brought(msgspec.Struct, frozen=True, array_like=True):

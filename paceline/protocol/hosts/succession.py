@@ -7,7 +7,7 @@ Each machine has a hand (``hosts/starters/hand.py``), and each hand sends a ``Be
 2. A hand stays with its leader while it hears the leader. So a machine that comes back cannot draw hands away.
 3. A hand takes over only if no hand in its reach hears the leader, and none has a newer copy of the run.
 4. Of two leaders that meet, the one with fewer trained samples yields. Never both do.
-5. A coordinator that ends on a living machine ends the run: nobody takes over.
+5. A coordinator that ends on a living machine ends the run: nobody takes over. A machine that shuts down is lost.
 
 There is no majority: two machines cannot tell a dead neighbour from a cut cable, so each part trains on.
 """
@@ -142,6 +142,10 @@ class Succession:
 
     def coordinator_ended(self) -> None:
         self._has_ended |= self.leads
+
+    def shut_down(self) -> None:
+        """Ends this hand, but not the run: the others take its machine for lost."""
+        self._gives_up = True
 
     # --- the rules ---
 

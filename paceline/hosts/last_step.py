@@ -1,0 +1,125 @@
+"""Saves the run's last step on the standby's machine, after the coordinator's machine is lost.
+
+At ``sync``, the first worker there has a mirror of the parameters and the optimizer's state (``allreduce/mirror.py``).
+Its proxy sends the position in the data with each step (``last_step_proxy.py``), and the worker notes its script's
+state after each step. Together these are a checkpoint, which the worker writes only if its hand asks for it.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import msgspec
+import torch
+
+from paceline.engine.checkpoint import snapshot
+from paceline.engine.checkpoint.checkpoints import Checkpoints
+from paceline.engine.checkpoint.keeping import random_states
+from paceline.engine.checkpoint.safetensors import Tensor
+from paceline.engine.epochs import past_sums
+from paceline.errors import ConfigError, HostError
+from paceline.hosts.links.worker_link import STOPPED
+from paceline.params.packing import Tensors, pack
+from paceline.params.table import dtype_name
+from paceline.protocol.hosts import mirrors
+
+if TYPE_CHECKING:
+    from paceline.hosts.allreduce.mirror import Mirror
+    from paceline.hosts.remote_calls import Caller
+
+_BORDER_S = 5.0  # time limit for the script's lines between ``optimizer.step()`` and the next batch
+_LOOK_S = 0.02
+_NO_MIRROR = "gradients went through the coordinator, so only that machine had the optimizer's state"
+_BEHIND = "this machine's copy of the parameters was not at the last step"
+
+
+class LastStep:
+    """Keeps what a checkpoint of the last step needs besides the mirror. ``hand``: a socket over which the hand names a
+    folder for the checkpoint. The worker answers why it has written none, or with an empty line, and then exits."""
+
+    def __init__(self, seat: Caller, hand: socket.socket) -> None:
+        self._seat, self._hand = seat, hand
+        self._position: mirrors.Position | None = None  # after the last step that the mirror has applied
+        self._script: tuple[dict[str, Any], Tensors] | None = None  # the script's state after that step
+        self._sums = bytearray()  # a copy of the run's file of ``run.sum`` results
+        hand.set_inheritable(False)
+        threading.Thread(target=self._serve, name="paceline-last-step", daemon=True).start()
+
+    def note_step(self, position: mirrors.Position) -> None:
+        """Called when the mirror has applied a step."""
+        self._script, self._position = None, position
+        if position.sums_start <= len(self._sums):
+            self._sums[position.sums_start : position.sums_start + len(position.sums)] = position.sums
+
+    def note_border(self) -> None:
+        """Called when the script has finished a batch. Copies no tensor."""
+        if self._script is None and self._position is not None:
+            with suppress(ConfigError):  # the script keeps a value that no checkpoint can hold
+                self._script = self._script_state()
+
+    def _script_state(self) -> tuple[dict[str, Any], Tensors]:
+        tensors: Tensors = {}
+        return self._seat.keeper.state(self._seat.exchanges, tensors), tensors
+
+    def _serve(self) -> None:
+        with self._hand.makefile("rb") as lines:
+            if folder := os.fsdecode(lines.readline().removesuffix(b"\n")):
+                self._answer(Path(folder))
+
+    def _answer(self, folder: Path) -> NoReturn:
+        why = ""
+        with self._seat.line.delays_exit:
+            try:
+                self._write(folder)
+            except Exception as error:  # noqa: BLE001  also of the script's ``state_dict``
+                why = str(error).partition("\n")[0] or type(error).__name__
+            with suppress(OSError):
+                self._hand.sendall(why.encode(errors="replace") + b"\n")
+            os._exit(STOPPED)
+
+    def _write(self, folder: Path) -> None:
+        """Raises HostError if this machine lacks a part of the last step, or cannot write it."""
+        seat, position = self._seat, self._position
+        if position is None or any(one.mirror is None for one in seat.exchanges):
+            raise HostError(_NO_MIRROR)
+        copies = [one.mirror for one in seat.exchanges if one.mirror is not None]
+        state = msgspec.json.decode(position.state)
+        if not _are_at(copies, state) or len(self._sums) < position.sums_end:
+            raise HostError(_BEHIND)
+        groups = snapshot.shared_groups(seat.exchanges, seat.keeper.models)
+        own, tensors = self._finish_batch(state["step"])
+        own |= {"random": pack(random_states(), tensors, "random"), "look": [0.0, 0.0], "pass_samples": {}}
+        files = {stem: _stored(group) for stem, group in (groups | {"worker-0": tensors}).items()}
+        Checkpoints(folder).write(state["step"], files, {"state": state, "worker-0": own})
+        (folder / past_sums.NAME).write_bytes(self._sums[: position.sums_end])
+        if not _are_at(copies, state):  # the coordinator has answered after all
+            raise HostError(_BEHIND)
+
+    def _finish_batch(self, step: int) -> tuple[dict[str, Any], Tensors]:
+        """Returns the script's state after the last step. If the script still waits in that step, lets it continue, so
+        that it steps its learning-rate schedules."""
+        until_s = time.monotonic() + _BORDER_S
+        while self._script is None and time.monotonic() < until_s:
+            self._seat.end_step(step)
+            time.sleep(_LOOK_S)
+        return self._script or self._script_state()
+
+
+def _are_at(copies: Sequence[Mirror], state: dict[str, Any]) -> bool:
+    return [copy.whole_step for copy in copies] == [numbers["number"] for numbers in state["exchanges"]]
+
+
+def _stored(tensors: Tensors) -> dict[str, Tensor]:
+    """Returns the bytes of tensors, without a copy if they are contiguous and in the CPU's memory."""
+    flat = {name: one.detach().cpu().reshape(-1).contiguous().view(torch.uint8) for name, one in tensors.items()}
+    return {
+        name: Tensor(dtype_name(one.dtype, name), tuple(one.shape), flat[name].numpy().data)
+        for name, one in tensors.items()
+    }

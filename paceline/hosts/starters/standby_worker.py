@@ -1,0 +1,77 @@
+"""Gets a checkpoint of the run's last step from the standby's worker (``hosts/last_step.py``) in a takeover.
+
+The hand asks the worker before it ends the other workers. The new coordinator reads the answer, so that the worker
+writes while the coordinator imports torch.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+from paceline.engine.checkpoint.checkpoints import Checkpoints, step_of
+from paceline.engine.epochs import past_sums
+from paceline.errors import PacelineError
+from paceline.hosts.starters.ray_actors import ActorTask
+from paceline.hosts.starters.worker_processes import Processes, start_worker
+
+_FOLDER = "last-step"  # in the hand's folder
+_WRITE_S = 300.0  # time limit for the worker's answer
+
+
+class StandbyWorker:
+    """The hand's side. ``folder``: the hand's own."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder / _FOLDER
+        self._worker: tuple[int, socket.socket] | None = None  # its rank, and the socket to its newest process
+
+    def start(self, task: ActorTask) -> subprocess.Popen[bytes]:
+        if self._worker is not None:
+            self._worker[1].close()
+        mine, its = socket.socketpair()
+        self._worker = task.number, mine
+        with its:
+            return start_worker(task, its.fileno())
+
+    def ask(self, workers: Processes) -> socket.socket:
+        """Makes the worker write the checkpoint and exit. Returns the socket for ``add_last_step``, which the caller
+        closes. If there is no such worker, the socket's other end is closed."""
+        worker, self._worker = self._worker, None
+        if worker is None:
+            mine, its = socket.socketpair()
+            its.close()
+            return mine
+        rank, mine = worker
+        with suppress(OSError):  # the worker has ended, or the disk is full
+            shutil.rmtree(self._folder, ignore_errors=True)
+            self._folder.mkdir()
+            mine.sendall(os.fsencode(self._folder) + b"\n")
+            workers.release(rank)
+        return mine
+
+
+def add_last_step(worker: socket.socket, folder: Path, checkpoints: Checkpoints) -> str | None:
+    """Waits for the worker's checkpoint, and adds it to the run's. Returns None if that has worked. Else returns why
+    not, or "" if no worker has answered. ``folder``: the hand's own."""
+    written = folder / _FOLDER
+    try:
+        worker.settimeout(_WRITE_S)
+        with worker, worker.makefile("rb") as lines, suppress(ConnectionError):
+            if (answer := lines.readline()) != b"\n":
+                return answer.decode(errors="replace").strip()
+            new = Checkpoints(written).load()
+            if new.step >= max(map(step_of, checkpoints.paths()), default=0):
+                checkpoints.directory.mkdir(exist_ok=True)
+                os.rename(written / past_sums.NAME, checkpoints.directory.parent / past_sums.NAME)
+                checkpoints.add(new.path)
+                return None
+        return ""
+    except (OSError, PacelineError) as error:
+        return f"the last step could not be saved: {error}".partition("\n")[0]
+    finally:
+        shutil.rmtree(written, ignore_errors=True)
