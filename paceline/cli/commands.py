@@ -299,8 +299,8 @@ Examples:
         {"Options": SLURM, **JOB_OPTIONS},
         """\
 The batch script starts torchrun on every node. Submit the batch script from a
-folder that all nodes share. The nodes find the file job.key there, with which
-they encrypt their connections. The batch script creates this file if necessary.
+folder that has SCRIPT on every node; the nodes need not share it. When SLURM
+requeues the job, the run continues from its newest checkpoint.
 
 Examples:
   paceline export slurm --nodes 2 --workers 8 train.py > train.sbatch

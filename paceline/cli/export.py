@@ -1,6 +1,6 @@
 """``paceline export``: writes a job for SLURM or Kubernetes, in which torchrun or Ray starts the workers.
 
-The exported text does not contain the key that encrypts connections, only the name of its file or Kubernetes Secret.
+The exported text does not contain the key that encrypts connections, only how to create it or the name of its Secret.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from paceline.cli.script import chosen
 from paceline.config import OLD_OPTION, Job
 from paceline.engine.process.program import Script
 from paceline.errors import UsageError
-from paceline.network.job_key import FILE_VARIABLE, VARIABLE
+from paceline.network.job_key import FILE_VARIABLE, KEY_BYTES, VARIABLE
 
 KINDS = ("trainjob", "rayjob")
 _PORT = 29500  # torchrun's port in Kubernetes
@@ -34,6 +34,8 @@ _RAY_TOKENS = (2, 52)  # the first version of Ray that supports access tokens; R
 _KEY = "job.key"  # name of the key file, and of the key in the Secret's data
 _SET_BY_LAUNCHER = ("workers", "engine", "ray_address")  # options that torchrun or Ray sets in the exported job
 _ONLY_RAY = ("max_workers", "gpus")  # options that only a RayJob uses: torchrun ignores them
+_RUNS = "/runs"  # where the pods of a TrainJob mount the volume for their runs
+_POD = ("python3", "-m", "paceline.hosts.starters.pod")  # ends torchrun when the first pod was replaced
 _GPU = "nvidia.com/gpu"
 _CONTROL = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufeff]")
 
@@ -115,18 +117,24 @@ def slurm(job: Job, command: Sequence[str], given: Sequence[str], nodes: int) ->
 #SBATCH --ntasks-per-node=1
 #SBATCH --cpus-per-task={_cpus(job, nodes)}{gpus}
 #SBATCH --output=%x-%j.log
+#SBATCH --open-mode=append
+#SBATCH --requeue
 #SBATCH --signal=TERM@{_SAVES_S}
 # Add what your cluster needs: --time, --partition, --account, --mem.
 #
-# Submit it in a folder that all nodes share, with the script in it. The job saves a checkpoint {_SAVES_S} s before its
-# time limit, and when it is cancelled. To continue from there, submit it with PACELINE_RESUME=last. SLURM kills a job
-# 30 s after it was cancelled (KillWait), which is too short for a large model.
-# With PACELINE_RESUME=last, `sbatch --requeue` continues the run after a node has failed. PACELINE_RUN_DIR may be on
-# each node's own disk: the second node gets copies of the checkpoints, and the next job needs one of the two nodes.
+# Submit it in a folder that has the script on every node: a shared folder, or the same path on each node's own disk.
+# Without a shared folder the second node gets copies of the checkpoints, and the next job needs one of the two nodes.
+# The job saves a checkpoint {_SAVES_S} s before its time limit, and when it is cancelled. To continue from there,
+# submit it with PACELINE_RESUME=last. SLURM kills a job 30 s after it was cancelled (KillWait), which is too short for
+# a large model.
 
 set -euo pipefail
 cd "${{SLURM_SUBMIT_DIR:-.}}"
-{"" if job.insecure else _KEY_FILE}{options}
+{"" if job.insecure else _NEW_KEY}{options}
+# After a node failure or preemption SLURM requeues the job, which then continues the newest run of the script.
+# So give each job its own PACELINE_RUN_DIR if other jobs run the same script.
+if ((${{SLURM_RESTART_COUNT:-0}})); then export PACELINE_RESUME="${{PACELINE_RESUME:-last}}"; fi
+
 first=$(scontrol show hostnames "$SLURM_JOB_NODELIST")
 export MASTER_ADDR=${{first%%$'\\n'*}} MASTER_PORT=$(({_SLURM_PORTS.start} + SLURM_JOB_ID % {len(_SLURM_PORTS)}))
 # Time that torchrun gives its workers to save a checkpoint. Before torch 2.13 it is always 30 s.
@@ -139,29 +147,43 @@ srun --kill-on-bad-exit=1 --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c 'exec t
 """
 
 
-_KEY_FILE = f"""# The file with the job key, which only you can read. It is created if it does not exist.
-export {FILE_VARIABLE}="${{{FILE_VARIABLE}:-$PWD/{_KEY}}}"
-[[ -e ${FILE_VARIABLE} ]] || paceline key "${FILE_VARIABLE}"
+_NEW_KEY = f"""# Creates a job key, which srun hands to all nodes. SLURM does not encrypt its own connections.
+# If others can read the network, set {FILE_VARIABLE} to a file of `paceline key` that every node has.
+if [[ -z ${{{FILE_VARIABLE}:-}}${{{VARIABLE}:-}} ]]; then
+  {VARIABLE}=$(od -An -v -N{KEY_BYTES} -tx1 /dev/urandom | tr -d ' \\n')
+  export {VARIABLE}
+fi
 """
 
 
-# The fields are those of Kubeflow Trainer 2.2; earlier versions have ``podTemplateOverrides`` in their place.
-_SHARED_MEMORY = """
-  # Kubernetes gives a container 64 MB of /dev/shm, through which DataLoaders with num_workers hand over their batches.
-  # If they end with "Bus error", remove the "# " before these lines (Kubeflow Trainer 2.2 or later):
-  # runtimePatches:
-  #   - manager: paceline
-  #     trainingRuntimeSpec:
-  #       template:
-  #         spec:
-  #           replicatedJobs:
-  #             - name: node
-  #               template:
-  #                 spec:
-  #                   template:
-  #                     spec:
-  #                       volumes: [{name: shm, emptyDir: {medium: Memory}}]
-  #                       containers: [{name: node, volumeMounts: [{name: shm, mountPath: /dev/shm}]}]
+# A TrainJob cannot set the restart policy. JobSet's default is OnFailure, and a Job's default backoffLimit is 6.
+_RESTARTS = f"""Kubernetes replaces a lost pod and restarts containers that fail. The run continues from the newest
+# checkpoint in {_RUNS}, of which the first two pods have a copy each. The job fails at the 6th restart, counted over
+# all containers. For more restarts, set backoffLimit in the runtime torch-distributed.
+# A pod that is terminated saves a checkpoint. It is killed after 30 s, which is too short for a large model."""
+
+# The fields are those of Kubeflow Trainer 2.2 and 2.3; earlier versions have ``podTemplateOverrides`` in their place.
+_VOLUMES = f"""
+  runtimePatches: # needs Kubeflow Trainer 2.2 or later
+    - manager: paceline
+      trainingRuntimeSpec:
+        template:
+          spec:
+            replicatedJobs:
+              - name: node
+                template:
+                  spec:
+                    template:
+                      spec:
+                        volumes:
+                          # An emptyDir is deleted with its pod. To keep the run when the job ends or all pods are lost,
+                          # use a ReadWriteMany volume: {{name: runs, persistentVolumeClaim: {{claimName: NAME}}}}
+                          - {{name: runs, emptyDir: {{}}}}
+                          # The default of 64 MB is too small for a DataLoader with num_workers.
+                          - {{name: shm, emptyDir: {{medium: Memory}}}}
+                        containers:
+                          - name: node
+                            volumeMounts: [{{name: runs, mountPath: {_RUNS}}}, {{name: shm, mountPath: /dev/shm}}]
 """
 
 
@@ -176,13 +198,12 @@ def train_job(job: Job, command: Sequence[str], given: Sequence[str], nodes: int
         has = "1 process" if ranks == 1 else f"{ranks} processes"
         what = f"each node has {has}, but one needs {_processes_for_servers(job)} for its servers"
         raise UsageError(what, options={"kind": "rayjob"})
-    variables = [{"name": name, "value": value} for name, value in _environment(job, given).items()]
-    saves = (
-        "A pod that is terminated saves a checkpoint. It is killed after 30 s, which is too short for a large model.\n"
-        "# To continue the run in new pods, add PACELINE_RESUME=last to env, and set PACELINE_RUN_DIR to a volume\n"
-        "# that outlives its pod. Each pod may have its own: the second pod gets copies of the checkpoints."
-    )
-    return f"""{_comments(job, saves)}
+    resumes = {"PACELINE_RESUME": "last", variable("run_dir"): f"{_RUNS}/{name_of(job.name)}"}
+    variables = [{"name": name, "value": value} for name, value in (resumes | _environment(job, given)).items()]
+    comment = _RESTARTS
+    if "run_dir" in given and not job.run_dir.is_relative_to(_RUNS):
+        comment += f"\n# PACELINE_RUN_DIR is outside of {_RUNS}: mount a volume there, or a restart loses the run."
+    return f"""{_comments(job, comment)}
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainJob
 metadata:
@@ -192,11 +213,11 @@ spec:
     name: torch-distributed
   trainer:
     image: {quoted(image)}
-    command: {quoted(["torchrun", "--max-restarts", str(job.restarts), *command])}
+    command: {quoted([*_POD, "torchrun", "--max-restarts", str(job.restarts), *command])}
     numNodes: {nodes + _server_only_nodes(job)}
     numProcPerNode: {ranks}
     env: {quoted([*variables, *_key_variable(job)])}
-    resourcesPerNode: {quoted(_resources(_cpus(job, nodes), job.gpus_of(ranks)))}{_SHARED_MEMORY}"""
+    resourcesPerNode: {quoted(_resources(_cpus(job, nodes), job.gpus_of(ranks)))}{_VOLUMES}"""
 
 
 def ray_job(job: Job, command: Sequence[str], given: Sequence[str], nodes: int, image: str) -> str:

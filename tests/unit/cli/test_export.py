@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shlex
 import subprocess
 import sys
@@ -16,13 +15,13 @@ import pytest
 import yaml
 
 from paceline.cli.main import answer
+from paceline.network.job_key import job_key
 
 SECRET = "0123456789abcdef" * 4
 
 # Stand in for SLURM's commands and torchrun: the batch script runs on a node of its own, two tasks follow.
 STUBS = {
     "scontrol": "#!/bin/bash\nprintf 'node7\\nnode8\\n'\n",
-    "paceline": '#!/bin/bash\necho "$*" > keys\n',
     "srun": (
         "#!/bin/bash\n[[ $2 = --cpus-per-task=3 ]] || exit 1\nshift 2\n"
         'for SLURM_NODEID in 0 1; do export SLURM_NODEID; "$@"; done\n'
@@ -57,11 +56,11 @@ def manifest(capsys: pytest.CaptureFixture[str], *line: str) -> dict[str, Any]:
     return dict(yaml.safe_load(exported(capsys, "k8s", "--image", "me/train:1", *line)))
 
 
-def submitted(folder: Path, script: str) -> list[tuple[list[str], dict[str, str]]]:
+def submitted(folder: Path, script: str, **variables: str) -> list[tuple[list[str], dict[str, str]]]:
     """What torchrun got on each node: its arguments, and what of paceline's was in its environment."""
     slurm = {"SLURM_SUBMIT_DIR": str(folder), "SLURM_JOB_NODELIST": "node[7-8]", "SLURM_NNODES": "2"}
     slurm |= {"SLURM_JOB_ID": "1234567", "SLURM_CPUS_PER_TASK": "3"}
-    environment = {"PATH": f"{folder / 'bin'}:{os.environ['PATH']}"} | slurm
+    environment = {"PATH": f"{folder / 'bin'}:{os.environ['PATH']}"} | slurm | variables
     subprocess.run(["bash", "-n"], input=script, text=True, check=True)
     done = subprocess.run(["bash"], input=script, text=True, capture_output=True, env=environment, cwd="/", check=True)
     return [tuple(json.loads(line)) for line in done.stdout.splitlines()]  # type: ignore[misc]
@@ -76,12 +75,24 @@ def test_a_batch_script_starts_torchrun_on_every_node(folder: Path, capsys: pyte
         told = f"--nnodes 2 --node-rank {rank} --master-addr node7 --master-port 24567 --nproc-per-node 3"
         assert arguments[:10] == told.split()
         assert arguments[10:] == ["--max-restarts", "3", "train.py", "--name", "two words; $HOME 'q'"]
-        assert environment == {
-            "PACELINE_PACE": "bounded:4",
-            "PACELINE_STALENESS_DAMPING": "1",
-            "PACELINE_JOB_KEY_FILE": str(folder / "job.key"),
-        }
-    assert (folder / "keys").read_text() == f"key {folder / 'job.key'}\n"
+        del environment["PACELINE_JOB_KEY"]
+        assert environment == {"PACELINE_PACE": "bounded:4", "PACELINE_STALENESS_DAMPING": "1"}
+
+
+def test_all_nodes_get_one_new_key_unless_the_user_has_one(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    script = exported(capsys, "slurm", "--nodes", "2", "train.py")
+    first, second, of_next_job, _ = (job_key(found) for _ in range(2) for _, found in submitted(folder, script))
+    assert first == second != of_next_job
+    for own in ({"PACELINE_JOB_KEY": SECRET}, {"PACELINE_JOB_KEY_FILE": "job.key"}):
+        assert [environment for _, environment in submitted(folder, script, **own)] == [own] * 2
+
+
+@pytest.mark.parametrize(("own", "resumed"), [({}, "last"), ({"PACELINE_RESUME": "a-run"}, "a-run")])
+def test_a_requeued_job_continues_its_run(
+    folder: Path, capsys: pytest.CaptureFixture[str], own: dict[str, str], resumed: str
+) -> None:
+    nodes = submitted(folder, exported(capsys, "slurm", "--nodes", "2", "train.py"), SLURM_RESTART_COUNT="1", **own)
+    assert [environment["PACELINE_RESUME"] for _, environment in nodes] == [resumed] * 2
 
 
 @pytest.mark.parametrize("typed", ["--servers-apart", "--server-hosts=own"])
@@ -117,9 +128,8 @@ def test_where_servers_have_several_hosts_each_is_a_node(folder: Path, capsys: p
 def test_no_key_is_asked_for_where_links_are_to_be_insecure(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     script = exported(capsys, "slurm", "--insecure", "--nodes", "2", "train.py")
     assert [environment for _, environment in submitted(folder, script)] == [{"PACELINE_INSECURE": "1"}] * 2
-    assert not (folder / "keys").exists()
     job = manifest(capsys, "--insecure", "train.py")
-    assert job["spec"]["trainer"]["env"] == [{"name": "PACELINE_INSECURE", "value": "1"}]
+    assert job["spec"]["trainer"]["env"][2:] == [{"name": "PACELINE_INSECURE", "value": "1"}]
 
 
 def test_a_train_job_has_what_kubeflow_asks_for(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -131,21 +141,33 @@ def test_a_train_job_has_what_kubeflow_asks_for(folder: Path, capsys: pytest.Cap
     assert job["spec"]["runtimeRef"] == {"name": "torch-distributed"}
     trainer = job["spec"]["trainer"]
     assert (trainer["image"], trainer["numNodes"], trainer["numProcPerNode"]) == ("me/train:1", 2, 4)
-    assert trainer["command"] == ["torchrun", "--max-restarts", "3", "/app/my train.py", "--text", 'a: "b"\n- é #']
-    epochs, key = trainer["env"]
+    assert trainer["command"][:3] == ["python3", "-m", "paceline.hosts.starters.pod"]
+    assert trainer["command"][3:] == ["torchrun", "--max-restarts", "3", "/app/my train.py", "--text", 'a: "b"\n- é #']
+    resume, run_dir, epochs, key = trainer["env"]
+    assert resume == {"name": "PACELINE_RESUME", "value": "last"}
+    assert run_dir == {"name": "PACELINE_RUN_DIR", "value": "/runs/my-train"}
     assert epochs == {"name": "PACELINE_EPOCHS", "value": "3"}
     secret = {"secretKeyRef": {"name": "my-train-key", "key": "job.key"}}
     assert key == {"name": "PACELINE_JOB_KEY", "valueFrom": secret}
 
 
-def test_a_train_job_has_lines_for_more_shared_memory(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    text = exported(capsys, "k8s", "--image", "me/train:1", "train.py")
-    job = yaml.safe_load(re.sub(r"(?m)^  # (?=runtimePatches| )", "  ", text))
+def test_a_train_job_has_volumes_for_runs_and_shared_memory(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    job = manifest(capsys, "train.py")
     (patch,) = job["spec"]["runtimePatches"]
     (node,) = patch["trainingRuntimeSpec"]["template"]["spec"]["replicatedJobs"]
     pod = node["template"]["spec"]["template"]["spec"]
-    assert pod["volumes"] == [{"name": "shm", "emptyDir": {"medium": "Memory"}}]
-    assert pod["containers"] == [{"name": "node", "volumeMounts": [{"name": "shm", "mountPath": "/dev/shm"}]}]
+    assert pod["volumes"] == [{"name": "runs", "emptyDir": {}}, {"name": "shm", "emptyDir": {"medium": "Memory"}}]
+    mounts = [{"name": "runs", "mountPath": "/runs"}, {"name": "shm", "mountPath": "/dev/shm"}]
+    assert pod["containers"] == [{"name": "node", "volumeMounts": mounts}]
+
+
+@pytest.mark.parametrize(("run_dir", "warns"), [("/runs/mine", False), ("/data/runs", True), ("runs", True)])
+def test_a_train_job_says_if_its_runs_are_on_no_volume(
+    folder: Path, capsys: pytest.CaptureFixture[str], run_dir: str, warns: bool
+) -> None:
+    text = exported(capsys, "k8s", "--image", "me/train:1", "--run-dir", run_dir, "train.py")
+    assert {"name": "PACELINE_RUN_DIR", "value": run_dir} in yaml.safe_load(text)["spec"]["trainer"]["env"]
+    assert ("mount a volume there" in text) == warns
 
 
 def test_a_ray_job_has_what_kuberay_asks_for(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:

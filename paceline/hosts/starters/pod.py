@@ -1,0 +1,50 @@
+"""Runs torchrun in a pod of a TrainJob, and fails when the first pod was replaced, so that the container is restarted.
+
+The first pod serves torch's store. If its node is lost, no connection is closed, and torchrun in the other pods waits
+for the store until TCP gives up, by default after 15 minutes. The new first pod has the same name and a new address.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+_LOOK_S = 2.0
+_GRACE_S = 30.0  # a pod that is evicted lives this long beside its replacement, and copies its last checkpoint
+
+
+def main(command: Sequence[str]) -> int:
+    """Runs the command, forwards SIGTERM to it, and returns the container's exit code."""
+    name = os.environ["PET_MASTER_ADDR"]
+    torchrun = subprocess.Popen(command)
+    signal.signal(signal.SIGTERM, lambda number, frame: torchrun.terminate())
+    known, until_s = set[str](), math.inf
+    while time.monotonic() < until_s:
+        found = _addresses(name)
+        if known and found - known:
+            until_s = min(until_s, time.monotonic() + _GRACE_S)
+        known |= found
+        with suppress(subprocess.TimeoutExpired):
+            code = torchrun.wait(_LOOK_S)
+            return code if code >= 0 else 128 - code
+    sys.stderr.write(f"paceline: the first pod, {name}, was replaced; this container exits to be restarted\n")
+    torchrun.kill()  # it handles no signal while it waits for the store; its workers end with the container
+    return 1
+
+
+def _addresses(name: str) -> set[str]:
+    try:
+        return {str(found[4][0]) for found in socket.getaddrinfo(name, None)}
+    except OSError:  # the pod does not exist yet, or any more
+        return set()
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,156 @@
+"""What ``paceline export`` writes continues its run after a node is lost, without a shared folder.
+
+SLURM is real. Kubernetes is not: ``Pods`` does what Kubeflow Trainer 2.3 and JobSet 0.12 ask Kubernetes to do.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.hosts import namespaces, slurm
+from tests.hosts.slurm import Nodes, some_nodes, start_slurm
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
+FRONT = 3  # the node on which the user types, and which runs SLURM's controller
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Iterator[Nodes]:
+    if why := namespaces.missing():
+        pytest.skip(why)
+    with some_nodes(4, tmp_path) as four:
+        yield four
+
+
+def exported(nodes: Nodes, *target: str) -> str:
+    options = ("--nodes", "2", "--workers", "2", "--checkpoint-every", "3s")
+    return nodes.command(FRONT, "paceline", "export", *target, *options, "train.py", f"at:{nodes.board}")
+
+
+def newest_step(nodes: Nodes, node: int) -> int:
+    return max(int(path.name.split("-")[1]) for path in nodes.disks[node].glob("runs/*/checkpoints/step-*"))
+
+
+def assert_continued(nodes: Nodes, first: int, step: int) -> None:
+    """Checks that the run has continued on node ``first``, after ``step`` or later, and counted each sample once."""
+    continued = re.findall(r"continues after step (\d+)", nodes.logs(first))
+    assert continued, nodes.report()
+    assert int(continued[0]) >= step
+    assert_counted_once(nodes, first)
+
+
+def assert_counted_once(nodes: Nodes, first: int) -> None:
+    result = json.loads((nodes.board / f"result-{first}").read_text())
+    assert result["counts"] == [result["epochs"]]
+
+
+# --- SLURM ---
+
+
+def submit(nodes: Nodes) -> None:
+    """Returns when the job trains on node0 and node1, and node1 has a copy of a checkpoint."""
+    if why := slurm.missing():
+        pytest.skip(why)
+    start_slurm(nodes)
+    (nodes.disks[FRONT] / "train.sbatch").write_text(exported(nodes, "slurm"))
+    nodes.command(FRONT, "sbatch", "train.sbatch")
+    nodes.await_copy(1)
+
+
+def complete(nodes: Nodes) -> None:
+    """Lets the script end once the requeued job trains on node2."""
+    nodes.await_steps(2)
+    (nodes.board / "end").touch()
+    nodes.wait(lambda: not nodes.command(FRONT, "squeue", "-h", "-t", "RUNNING"), "the end of the job")
+    assert "ExitCode=0:0" in nodes.command(FRONT, "scontrol", "show", "job", "1"), nodes.report()
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_slurm_requeues_the_job_when_a_node_is_lost(nodes: Nodes, lost: int) -> None:
+    submit(nodes)
+    nodes.lose(lost)
+    left = 1 - lost
+    step = newest_step(nodes, left)
+    complete(nodes)
+    assert_continued(nodes, left, step)
+
+
+def test_a_preempted_job_continues_on_other_nodes_without_losing_a_step(nodes: Nodes) -> None:
+    submit(nodes)
+    nodes.command(FRONT, "scontrol", "update", "NodeName=node0", "State=DRAIN", "Reason=test")
+    nodes.command(FRONT, "scontrol", "requeue", "1")
+    complete(nodes)
+    assert_continued(nodes, 1, newest_step(nodes, 0))
+    assert nodes.steps(2)[0][1] > nodes.steps(0)[-1][1]
+
+
+# --- Kubernetes ---
+
+
+class Pods:
+    """Runs the containers of a TrainJob, and restarts those that fail. A node's disk stands for the pod's emptyDir."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes, self._names = nodes, nodes.names.read_text()
+        self._trainer = yaml.safe_load(exported(nodes, "k8s", "--image", "train:1"))["spec"]["trainer"]
+        self.containers: dict[int, subprocess.Popen[bytes]] = {}  # by index of the pod
+        self._places: dict[int, int] = {}
+        self.restarts = 0
+
+    def create(self, index: int, node: int) -> None:
+        self._places[index] = node
+        first = self._nodes.hosts[self._places[0]]
+        self._nodes.names.write_text(f"{self._names}{first.address} train-node-0-0.train\n")
+        variables = {entry["name"]: entry.get("value", "0123456789abcdef" * 4) for entry in self._trainer["env"]}
+        variables |= {
+            "PACELINE_RUN_DIR": "runs",
+            "PET_NNODES": str(self._trainer["numNodes"]),
+            "PET_NPROC_PER_NODE": str(self._trainer["numProcPerNode"]),
+            "PET_NODE_RANK": str(index),
+            "PET_MASTER_ADDR": "train-node-0-0.train",
+            "PET_MASTER_PORT": "29500",
+        }
+        self.containers[index] = self._nodes.start(node, *self._trainer["command"], **variables)
+
+    def have_completed(self) -> bool:
+        """Restarts the containers that have failed. Returns True when all have exited with code 0."""
+        for index, container in self.containers.items():
+            if container.poll():
+                self.restarts += 1
+                self._nodes.kill(self._places[index])
+                self.create(index, self._places[index])
+        return all(container.poll() == 0 for container in self.containers.values())
+
+
+@pytest.mark.parametrize("fault", ["lost", "evicted"])
+@pytest.mark.parametrize("index", [0, 1])
+def test_a_train_job_continues_when_a_pod_is_replaced(nodes: Nodes, index: int, fault: str) -> None:
+    pods = Pods(nodes)
+    pods.create(0, node=0)
+    pods.create(1, node=1)
+    nodes.await_copy(1)
+    if fault == "evicted":
+        pods.containers[index].send_signal(signal.SIGTERM)
+        with suppress(subprocess.TimeoutExpired):
+            pods.containers[index].wait(30)
+        nodes.kill(index)
+    nodes.lose(index)
+    step = newest_step(nodes, 1 - index)
+    pods.create(index, node=2)
+    nodes.wait(lambda: pods.have_completed() or len(nodes.steps(2)) > 10, "steps in the new pod")
+    (nodes.board / "end").touch()
+    nodes.wait(pods.have_completed, "the end of the job")
+    assert pods.restarts < 6
+    if (index, fault) == (1, "lost"):  # the new pod joins the run, which has waited for it
+        assert_counted_once(nodes, 0)
+    else:
+        assert_continued(nodes, 2 if index == 0 else 0, step)
