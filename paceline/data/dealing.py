@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any, TypeAlias, TypeVar
 
 import torch
-from torch.utils.data import BatchSampler, DataLoader
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from paceline.data.count import count_samples
 from paceline.data.fingerprint import fingerprint_of_batch
@@ -79,6 +79,7 @@ class ByBatch(Dealing):
     def __init__(self, source: Iterable[Any], index: int, part: Part, passes: LoaderCalls, count: Count | None) -> None:
         super().__init__(index, part, passes, count)
         self._source = source
+        self._may_look_ahead = has_separate_batches(source)
         self._has_told = False  # True once the first batch's hash was reported
 
     def batches(self, leases: LeaseCalls | None, skip: int = 0, /) -> Iterator[Item]:
@@ -143,6 +144,14 @@ def batch_size_of(loader: Any) -> int:
     """Returns a loader's batch size; 0 if unknown."""
     sampler = getattr(loader, "batch_sampler", None) if isinstance(loader, DataLoader) else None
     return int(sampler.batch_size) if type(sampler) is BatchSampler else 0
+
+
+def has_separate_batches(loader: Any) -> bool:
+    """True if reading a batch leaves the one before unchanged. An ``__iter__`` of the script may reuse its buffers."""
+    if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__:
+        return type(loader) in (list, tuple)
+    is_copied = loader.batch_sampler is not None or loader.num_workers > 0
+    return is_copied or not isinstance(loader.dataset, IterableDataset)
 
 
 def _in_turn(part: Part, total: int | None) -> Part:

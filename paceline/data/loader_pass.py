@@ -99,6 +99,32 @@ class LeaseCalls(Protocol):
     def has_more(self) -> bool | None:
         """Reserves another batch for this worker. False if no batch is left; None if this process cannot know."""
 
+    def draw_ahead(self) -> None:
+        """Called before the first ``draw`` if the loader will reserve batches before the script asks for them."""
+
+
+class _BegunLater:
+    """Implements ``LeaseCalls`` for a loader that is read one batch ahead. The reader calls the real ``begin_lease``
+    when the script gets the batch. Until then another worker may take the batch, and no step counts it."""
+
+    def __init__(self, leases: LeaseCalls) -> None:
+        leases.draw_ahead()
+        self._leases = leases
+
+    def draw(self, total: int | None, at_least: int = 0) -> int | None:
+        return self._leases.draw(total, at_least)
+
+    def drop(self) -> None:
+        self._leases.drop()
+
+    def begin_lease(self) -> bool:
+        return True
+
+    def has_more(self) -> bool | None:
+        return self._leases.has_more()
+
+    def draw_ahead(self) -> None: ...
+
 
 class Pending:
     """Batches that the script has read since this worker last sent a gradient. If the next gradient comes too late to
@@ -130,6 +156,12 @@ class WorkerLoader(ABC):
     """Yields one worker's batches of a loader. Each iteration is an epoch or an evaluation."""
 
     seen: Callable[[Any], Any] | None = None  # called with each batch; returns the batch for the script
+    # Called with each batch before ``seen``, one batch early if possible: coming(0), coming(1), seen(0), coming(2), ...
+    # The script may never get that batch: after a ``break``, or if another worker takes its lease.
+    coming: Callable[[Any], None] | None = None
+    # False if ``coming`` gets each batch only just before ``seen``, as it does with dummy and repeated batches, with
+    # ``--batches-per-step`` and with served batches.
+    _may_look_ahead = False
     # Called before each pass. Returns None, or the batches for a copy of the script, in a forked process.
     before_pass: Callable[[Any], Iterator[Any] | None] | None = None
 
@@ -142,6 +174,7 @@ class WorkerLoader(ABC):
         self._fetched = 0  # number of batches read or skipped in this worker's current shard of the epoch
         self._leases: LeaseCalls | None = None
         self._again: Sized = ()  # batches to repeat, since their gradient was not applied
+        self._is_announced = False  # True if ``coming`` has had the batch that is on its way to the script
 
     @abstractmethod
     def batches(self, leases: LeaseCalls | None, skip: int = 0, /) -> Iterator[Item]:
@@ -173,7 +206,15 @@ class WorkerLoader(ABC):
         return max(self.usual_length(), self._given + 1) if more or len(self._again) else self._given
 
     def __iter__(self) -> Iterator[Any]:
-        return self.one_pass() if self.seen is None else map(self.seen, self.one_pass())
+        batches = self.one_pass() if self.coming is None else map(self._announce_late, self.one_pass())
+        return batches if self.seen is None else map(self.seen, batches)
+
+    def _announce_late(self, batch: Any) -> Any:
+        """Calls ``coming`` with a batch that the script gets now, unless the batch was read ahead."""
+        is_announced, self._is_announced = self._is_announced, False
+        if self.coming is not None and not is_announced:
+            self.coming(batch)
+        return batch
 
     def one_pass(self) -> Iterator[Any]:
         """Yields this worker's batches of one epoch or evaluation. Reports its end, also after a ``break``."""
@@ -231,7 +272,8 @@ class WorkerLoader(ABC):
         more = True
         while more:
             skipped = self._fetched = 0 if leases is not None else passes.skip(index)
-            for item in self.batches(leases, skipped):
+            coming = self.coming if self._may_look_ahead else None
+            for item in self.batches(leases, skipped) if coming is None else self._one_ahead(leases, skipped, coming):
                 passes.fetched(index)
                 self._fetched += 1
                 yield item
@@ -239,6 +281,34 @@ class WorkerLoader(ABC):
             # Do not wait here if the script has still to train on a batch: other workers may wait for its step.
             may_wait = not is_kept and (leases is not None or not passes.ahead.held(index))
             more = may_wait and passes.more(index)
+
+    def _one_ahead(self, leases: LeaseCalls | None, skip: int, coming: Callable[[Any], None]) -> Iterator[Item]:
+        """Yields the same as ``batches``, but first reads the following batch and calls ``coming`` with it. Keeps no
+        earlier batch than the script's current one: ``read_ahead.py`` must see when the script drops a batch."""
+        items = self.batches(None if leases is None else _BegunLater(leases), skip)
+        held = deque[Item]()
+
+        def give() -> Iterator[Item]:
+            if leases is None or leases.begin_lease():
+                self._is_announced = True
+                yield held.popleft()
+            else:
+                held.popleft()
+
+        while True:
+            try:
+                held.append(next(items))
+            except StopIteration:
+                break
+            except Exception:  # the script gets the error when it asks for the batch that could not be read
+                if held:
+                    yield from give()
+                raise
+            coming(held[-1][0])
+            if len(held) > 1:
+                yield from give()
+        if held:
+            yield from give()
 
     def _with_repeated(self, batches: Iterator[Item], pending: Pending) -> Iterator[Item]:
         """Yields the batches, and repeats those whose gradient was not applied."""

@@ -93,6 +93,9 @@ class _Leases:
     def draw(self, total: int | None, at_least: int = 0) -> int | None:
         return self._proxy.draw_lease(self._loader, total, at_least, not self._draws_ahead)
 
+    def draw_ahead(self) -> None:
+        self._draws_ahead = True
+
     def has_more(self) -> None:
         """Returns None, for unknown: to ask the coordinator would make each ``len(loader)`` a round trip."""
 

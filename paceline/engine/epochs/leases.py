@@ -57,6 +57,9 @@ class Leases:
         self._is_exhausted = drawn is None
         return drawn
 
+    def draw_ahead(self) -> None:
+        """Does nothing: ``draw`` never begins a batch here."""
+
     def begin_lease(self) -> bool:
         with self._lock:
             mine = self.ledger.begin_lease(self._rank)
