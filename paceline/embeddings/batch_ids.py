@@ -1,0 +1,262 @@
+"""Learns where in a batch the ids of each table are, and guesses from that which rows the next batch needs.
+
+A lookup whose ids are a view of a tensor in the batch is recognized by address, shape and strides. A copy, as after
+``.long()`` or ``.to(device)``, is recognized by its values. Ids that the script computes, as ``x % n``, are not found.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import lru_cache
+from math import prod
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor
+
+_Path: TypeAlias = tuple[Any, ...]  # keys and indices from a batch to one of its tensors
+_Slices: TypeAlias = tuple[tuple[int, int | None, int], ...]  # (start, stop, step) for each dimension
+_Layout: TypeAlias = tuple[tuple[int, ...], tuple[int, ...]]  # shape and strides
+
+_VIEW_BATCHES = 8  # a place is forgotten after this many batches without a lookup
+_COPY_BATCHES = 64  # the same for a copy's place, which is compared only in the last _TRIES of these batches
+_TRIES = 3  # batches in which a table's ids are searched by their values
+_MOST_STARTS = 64  # columns of one tensor that a search compares
+_MOST_STRUCTURES = 16
+_MOST_DEPTH = 6
+
+
+class BatchIds:
+    """Guesses the ids that a script will look up with a batch. Holds only weak references to batches.
+
+    Batches of each structure (keys, dtypes and numbers of dimensions) have their own places and their own count of
+    batches. So a long evaluation with other batches does not make the places of training expire.
+    """
+
+    def __init__(self) -> None:
+        self._structures: dict[object, _BatchStructure] = {}  # the last one used is last
+        self._current = _BatchStructure()
+        self._leaves: dict[_Path, weakref.ref[Tensor]] = {}  # of the script's current batch
+        self._in_storage: dict[int, list[_Path]] = {}  # address of a storage -> integer leaves in it
+
+    def note_batch(self, batch: Any) -> None:
+        """Called when the script gets a batch: tensors in any tuples, lists, mappings and objects."""
+        leaves = _leaves_of(batch)
+        key = _structure_of(leaves)
+        self._current = self._structures[key] = self._structures.pop(key, _BatchStructure())
+        if len(self._structures) > _MOST_STRUCTURES:
+            del self._structures[next(iter(self._structures))]
+        self._current.begin_batch()
+        self._leaves = {path: weakref.ref(leaf) for path, leaf in leaves.items()}
+        self._in_storage = {}
+        for path, leaf in leaves.items():
+            if not leaf.is_floating_point():
+                self._in_storage.setdefault(_storage_of(leaf), []).append(path)
+
+    def note_lookup(self, table: int, ids: Tensor) -> None:
+        """Called when the script looks up ``ids``. Pass the script's own tensor: a converted one is harder to find."""
+        storage = _storage_of(ids)
+        if not storage or not ids.numel():
+            return
+        now, tables = self._current.batches, self._current.tables
+        known = tables.get(table) or tables.setdefault(table, _TablePlaces())
+        for path in self._in_storage.get(storage, ()):
+            leaf = self._leaves[path]()
+            if leaf is not None and (readings := _as_view(leaf, ids)):
+                known.add(_IdsPlace(path, readings, now + _VIEW_BATCHES))
+                return
+        if known.searches:
+            self._search(known, ids)
+            return
+        for place in known.places:
+            if place.is_copy and place.until - now < _TRIES:
+                self._confirm(place, ids)
+
+    def guess(self, batch: Any) -> dict[int, Tensor]:
+        """Returns table -> sorted unique ids, int64[n] on the CPU. Leaves out tables whose ids were not found."""
+        leaves = _leaves_of(batch)
+        structure = self._structures.get(_structure_of(leaves))
+        guessed = {}
+        for table, known in structure.tables.items() if structure else ():
+            if parts := [_flat_ids(_cut(leaves[place.path], place.readings[0])) for place in known.places]:
+                guessed[table] = torch.unique(parts[0] if len(parts) == 1 else torch.cat(parts))
+        return guessed
+
+    def _search(self, known: _TablePlaces, ids: Tensor) -> None:
+        """Adds all places of the current batch whose values equal ``ids``."""
+        known.has_searched = True
+        wanted, until = _flat_ids(ids), self._current.batches + _COPY_BATCHES
+        for path, held in self._leaves.items():
+            if (leaf := held()) is not None:
+                for readings in _as_copy(leaf, wanted):
+                    known.add(_IdsPlace(path, readings, until, is_copy=True))
+
+    def _confirm(self, place: _IdsPlace, ids: Tensor) -> None:
+        """Keeps a copy's place for longer if its values equal ``ids``."""
+        if (leaf := self._leaves[place.path]()) is not None:
+            wanted = _flat_ids(ids)
+            if equal := tuple(one for one in place.readings if torch.equal(_flat_ids(_cut(leaf, one)), wanted)):
+                place.readings, place.until = equal, self._current.batches + _COPY_BATCHES
+
+
+@dataclass(slots=True)
+class _IdsPlace:
+    """A part of a tensor in a batch. ``readings``: slices that all gave this part so far, the likeliest first; only a
+    tensor of another width tells ``[:, :4]`` from ``[:, :-1]``. ``until``: the last batch before it is forgotten."""
+
+    path: _Path
+    readings: tuple[_Slices, ...]
+    until: int
+    is_copy: bool = False
+
+
+@dataclass(slots=True)
+class _TablePlaces:
+    """Where the ids of one table are in batches of one structure."""
+
+    places: list[_IdsPlace] = field(default_factory=list)
+    tries: int = _TRIES  # searches that may still fail, one a batch
+    searches: bool = True  # True if no place was known when the current batch began, and tries are left
+    has_searched: bool = False  # in the current batch
+
+    def add(self, new: _IdsPlace) -> None:
+        self.tries = _TRIES
+        for place in self.places:
+            if place.path != new.path:
+                continue
+            is_same = place.readings == new.readings
+            if both := new.readings if is_same else tuple(one for one in place.readings if one in new.readings):
+                place.readings, place.until, place.is_copy = both, new.until, new.is_copy
+                return
+        self.places.append(new)
+
+
+@dataclass(slots=True)
+class _BatchStructure:
+    """What is known of batches of one structure."""
+
+    batches: int = 0  # how many the script has got
+    tables: dict[int, _TablePlaces] = field(default_factory=dict)
+
+    def begin_batch(self) -> None:
+        self.batches += 1
+        for known in self.tables.values():
+            known.places = [place for place in known.places if place.until >= self.batches]
+            known.tries -= known.has_searched
+            known.searches, known.has_searched = not known.places and known.tries > 0, False
+
+
+def _leaves_of(batch: Any) -> dict[_Path, Tensor]:
+    """Returns the dense tensors of a batch that can hold ids."""
+    leaves: dict[_Path, Tensor] = {}
+    _collect(batch, (), leaves)
+    return leaves
+
+
+def _collect(value: Any, path: _Path, leaves: dict[_Path, Tensor]) -> None:
+    if isinstance(value, Tensor):
+        is_dense = value.layout == torch.strided and not (value.is_nested or value.is_meta or value.is_quantized)
+        if is_dense and not value.is_complex() and value.dtype != torch.bool:
+            leaves[path] = value
+    elif len(path) < _MOST_DEPTH:
+        if isinstance(value, list | tuple):
+            is_plain = len(value) > 32 and isinstance(value[0], str | bytes | int | float)  # an item for each sample
+            inner: Any = () if is_plain else enumerate(value)
+        else:
+            inner = (value if isinstance(value, Mapping) else getattr(value, "__dict__", {})).items()
+        for key, item in inner:
+            _collect(item, (*path, key), leaves)
+
+
+def _structure_of(leaves: dict[_Path, Tensor]) -> object:
+    return frozenset((path, leaf.dtype, leaf.ndim) for path, leaf in leaves.items())
+
+
+def _storage_of(tensor: Tensor) -> int:
+    """Returns the address of a tensor's storage; 0 if it has none, or no strides."""
+    with suppress(RuntimeError):
+        return 0 if tensor.is_nested else tensor.untyped_storage().data_ptr()
+    return 0
+
+
+def _as_view(leaf: Tensor, ids: Tensor) -> tuple[_Slices, ...]:
+    """Returns the readings of the part of ``leaf`` that ``ids`` views; none if it is no such part. Both have the same
+    storage."""
+    if leaf is ids:
+        return (((0, None, 1),) * leaf.ndim,)
+    if leaf.itemsize != ids.itemsize:
+        return ()
+    offset = int(ids.storage_offset() - leaf.storage_offset())
+    return _view_readings((leaf.shape, leaf.stride()), (ids.shape, ids.stride()), offset)
+
+
+@lru_cache(maxsize=4096)
+def _view_readings(leaf: _Layout, view: _Layout, offset: int) -> tuple[_Slices, ...]:
+    moves = [(size, stride) for size, stride in zip(*view, strict=True) if size > 1 and stride]
+    first = _index_at(leaf, offset)
+    last = _index_at(leaf, offset + sum((size - 1) * stride for size, stride in moves))
+    if first is None or last is None:
+        return ()
+    ranges = []
+    for start, end, unit in zip(first, last, leaf[1], strict=True):
+        spans = (stride for size, stride in moves if (size - 1) * stride == (end - start) * unit and not stride % unit)
+        ranges.append(range(start, end + 1, next(spans, unit) // unit if unit else 1))
+    if prod(map(len, ranges)) != prod(size for size, _ in moves):
+        return ()
+    return _readings(ranges, leaf[0])
+
+
+def _index_at(layout: _Layout, offset: int) -> list[int] | None:
+    """Returns the index of the element ``offset`` places behind a tensor's first one; None if the tensor has none."""
+    shape, strides = layout
+    index = [0] * len(shape)
+    for dim in sorted(range(len(shape)), key=strides.__getitem__, reverse=True):
+        if shape[dim] > 1 and strides[dim]:
+            index[dim], offset = divmod(offset, strides[dim])
+    return index if not offset and all(0 <= at < size for at, size in zip(index, shape, strict=True)) else None
+
+
+def _readings(ranges: list[range], shape: tuple[int, ...]) -> tuple[_Slices, ...]:
+    """Returns slices that give these ranges: counted from the beginning, with the stop counted from the end, and with
+    both counted from the end. A whole dimension stays whole, so batches may be shorter and bags longer."""
+    fixed, open_ended, from_end = [], [], []
+    is_open = False  # True if several columns up to the last one are used, as in ``[:, 1:]``
+    for one, size in zip(ranges, shape, strict=True):
+        stop = None if one[-1] + one.step >= size else one.stop - size
+        is_whole = stop is None and one.start < one.step
+        is_open |= stop is None and len(one) > 1 and not is_whole
+        fixed.append((one.start, None if is_whole else one.stop, one.step))
+        open_ended.append((one.start, stop, one.step))
+        from_end.append((one.start if is_whole else one.start - size, stop, one.step))
+    order = (open_ended, fixed, from_end) if is_open else (fixed, open_ended, from_end)
+    return tuple(dict.fromkeys(map(tuple, order)))
+
+
+def _as_copy(leaf: Tensor, wanted: Tensor) -> list[tuple[_Slices, ...]]:
+    """Returns the readings of each part of ``leaf`` that equals ``wanted``, int64[n]: the whole tensor, or adjacent
+    columns along one dimension."""
+    shape, whole = leaf.shape, [range(size) for size in leaf.shape]
+    if leaf.numel() == len(wanted):
+        return [_readings(whole, shape)] if torch.equal(_flat_ids(leaf), wanted) else []
+    found = []
+    for dim in range(leaf.ndim) if leaf.ndim > 1 and leaf.numel() > len(wanted) else ():
+        width, rest = divmod(len(wanted), leaf.numel() // shape[dim])
+        if not rest:
+            heads = _flat_ids(leaf[tuple(slice(None) if other == dim else 0 for other in range(leaf.ndim))])
+            for start in (heads[: len(heads) - width + 1] == wanted[0]).nonzero()[:_MOST_STARTS, 0].tolist():
+                if torch.equal(_flat_ids(leaf.narrow(dim, start, width)), wanted):
+                    found.append(_readings([*whole[:dim], range(start, start + width), *whole[dim + 1 :]], shape))
+    return found
+
+
+def _cut(leaf: Tensor, slices: _Slices) -> Tensor:
+    return leaf[tuple(slice(*one) for one in slices)]
+
+
+def _flat_ids(values: Tensor) -> Tensor:
+    """Returns int64[n] on the CPU. Like ``Embedding``, keeps the bits of uint64."""
+    ids = values.cpu().view(torch.int64) if values.dtype == torch.uint64 else values.to("cpu", torch.int64)
+    return ids.reshape(-1)
