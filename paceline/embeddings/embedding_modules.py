@@ -15,7 +15,9 @@ from torch import Tensor, nn
 from torch._compile import _disable_dynamo  # this import does not load torch's compiler; works in torch 2.6 to 2.14
 
 from paceline.embeddings import window_steps
-from paceline.embeddings.local_rows import LocalRows
+from paceline.embeddings.local_rows import BY_ROW, LocalRows
+from paceline.embeddings.row_state_dicts import module_state
+from paceline.embeddings.table_spec import TableSpec, parse_expiry
 from paceline.errors import ConfigError
 
 
@@ -24,6 +26,10 @@ class Embedding(nn.Module):
 
     A row takes memory once it has been trained. Until then its values are random in [-scale, scale), the same at each
     lookup. ``padding_idx``: an id whose vector is zero and is not trained.
+
+    ``admit``: an id gets its row in the step in which it has occurred this often in training. Until then it uses the
+    parameter ``rare``, which all such ids share. ``expire``: a number of steps, or a time such as "30 days". A row that
+    training has not used for so long is untrained again, and its space is reused.
     """
 
     weight: nn.Parameter
@@ -33,15 +39,19 @@ class Embedding(nn.Module):
         embedding_dim: int,
         *,
         padding_idx: int | None = None,
+        admit: int = 0,
+        expire: int | str | None = None,
         scale: float = 0.05,
         dtype: torch.dtype | None = None,
     ) -> None:
         super().__init__()
-        if embedding_dim < 1:
-            raise ConfigError(f"embedding_dim is {embedding_dim}; a row has at least one value")
+        name = str(dtype or torch.get_default_dtype()).removeprefix("torch.")
+        seed = int(torch.randint(2**62, (), device="cpu"))
+        rows = LocalRows(TableSpec(embedding_dim, name, seed, float(scale), admit, *parse_expiry(expire)))
         self.embedding_dim, self.padding_idx = embedding_dim, padding_idx
         self.weight = nn.Parameter(torch.empty(0, embedding_dim, dtype=dtype))
-        rows = LocalRows(embedding_dim, self.weight.dtype, int(torch.randint(2**62, ())), scale)
+        if admit > 1:
+            self.rare = nn.Parameter((2 * torch.rand(embedding_dim, dtype=dtype) - 1) * scale)
         self.window = window_steps.Window(self.weight, rows)
 
     def forward(self, ids: Tensor) -> Tensor:
@@ -54,42 +64,68 @@ class Embedding(nn.Module):
     @_disable_dynamo  # torch.compile calls this method without compiling it
     def _look_up(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:
         """Returns each id's place in a matrix, that matrix, and the place of ``padding_idx`` if it is among the ids."""
-        unique, places = torch.unique(_as_int64(ids), return_inverse=True)
-        padding = None
-        if self.padding_idx is not None and bool((is_padding := unique == self.padding_idx).any()):
-            place, padding = int(is_padding.nonzero()), len(unique) - 1  # the last row of the matrix is for padding
-            unique = unique[~is_padding]
-            places = torch.where(places == place, padding, places - (places > place).to(torch.int64))
-        rows = self.window.rows.values_of(unique).to(self.weight)
+        if self.window.on_lookup is not None:
+            self.window.on_lookup(ids)
+        used, places, counts = torch.unique(_as_int64(ids), return_inverse=True, return_counts=True)
+        has_padding = False
+        if self.padding_idx is not None and (has_padding := bool((is_padding := used == self.padding_idx).any())):
+            places, used, counts = _moved_to_end(places, is_padding), used[~is_padding], counts[~is_padding]
+        rows, is_rare = self.window.rows.read(used)
+        admitted, shared = used, []  # the matrix has the admitted rows, then ``rare``, then zeros for padding
+        if is_rare is not None:
+            admitted, rows, shared = used[~is_rare], rows[~is_rare], [self.rare[None]]
+            moved = _moved_to_end(torch.arange(len(used)), is_rare)
+            places = torch.cat([moved, torch.tensor([len(admitted) + 1])])[places]
+        rows = rows.detach().to(self.weight)
         if torch.is_grad_enabled() and self.weight.requires_grad:
-            rows.requires_grad_()
-            rows.register_post_accumulate_grad_hook(lambda rows: self.window.add(unique, rows))
-        if padding is not None:
-            rows = torch.cat([rows, rows.new_zeros(1, self.embedding_dim)])
-        return places.to(rows.device), rows, padding
+            uncounted = [counts]  # a second backward pass through the same lookup counts nothing
+
+            def add(rows: Tensor) -> None:
+                self.window.add(admitted, rows, used, uncounted.pop() if uncounted else torch.zeros_like(used))
+
+            rows.requires_grad_().register_post_accumulate_grad_hook(add)
+        if has_padding:
+            shared.append(rows.new_zeros(1, self.embedding_dim))
+        rows = torch.cat([rows, *shared]) if shared else rows
+        return places.to(rows.device), rows, len(rows) - 1 if has_padding else None
+
+    def _apply(self, *args: Any, **kwargs: Any) -> Any:
+        super()._apply(*args, **kwargs)  # type: ignore[no-untyped-call]
+        if isinstance(self.window.rows, LocalRows):
+            self.window.rows.convert(self.weight.dtype)
+        return self
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
-        rows = self.window.rows
-        destination[prefix + "ids"], destination[prefix + "weight"] = rows.everything()
-        destination[prefix + "seed"] = torch.tensor(rows.seed)
+        destination.update({prefix + name: value for name, value in module_state(self.window.rows).items()})
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, *args: Any) -> None:
         _, _, missing, _, errors = args
-        names = [prefix + name for name in ("ids", "weight", "seed")]
-        if absent := [name for name in names if name not in state_dict]:
+        before = self.window.rows
+        names = [*BY_ROW, "seed", "steps", "time", *(["rare"] if before.spec.admit > 1 else [])]
+        if absent := [prefix + name for name in names if prefix + name not in state_dict]:
             missing += absent
             return
-        ids, values, seed = (state_dict[name] for name in names)
-        if values.shape != (len(ids), self.embedding_dim) or ids.dtype != torch.int64:
-            errors.append(
-                f"{names[1]} has shape {list(values.shape)}; {len(ids)} ids need [{len(ids)}, {self.embedding_dim}]"
-            )
-        elif len(torch.unique(ids)) < len(ids):
-            errors.append(f"{names[0]} has an id twice")
-        else:
-            self.window.rows.seed = int(seed)
-            self.window.rows.replace(ids, values)
+        saved = {name: state_dict[prefix + name] for name in [*names, "sketch"] if prefix + name in state_dict}
+        count, width = saved["ids"].numel(), self.embedding_dim
+        shapes = dict.fromkeys(BY_ROW, (count,)) | {"weight": (count, width), "rare": (width,)}
+        if wrong := [name for name in names if saved[name].shape != shapes.get(name, ())]:
+            errors += [
+                f"{prefix}{name} has shape {list(saved[name].shape)}; {count} ids need {list(shapes.get(name, ()))}"
+                for name in wrong
+            ]
+            return
+        if saved["ids"].dtype != torch.int64:
+            errors.append(f"{prefix}ids has dtype {saved['ids'].dtype}; it must be torch.int64")
+            return
+        try:
+            self.window.rows = LocalRows.loaded(before.spec, saved, before if isinstance(before, LocalRows) else None)
+        except ValueError as error:
+            errors.append(f"{prefix}ids {error}")
+            return
+        if "rare" in saved:
+            with torch.no_grad():
+                self.rare.copy_(saved["rare"])
 
 
 class EmbeddingBag(Embedding):
@@ -105,10 +141,12 @@ class EmbeddingBag(Embedding):
         mode: str = "mean",
         padding_idx: int | None = None,
         include_last_offset: bool = False,
+        admit: int = 0,
+        expire: int | str | None = None,
         scale: float = 0.05,
         dtype: torch.dtype | None = None,
     ) -> None:
-        super().__init__(embedding_dim, padding_idx=padding_idx, scale=scale, dtype=dtype)
+        super().__init__(embedding_dim, padding_idx=padding_idx, admit=admit, expire=expire, scale=scale, dtype=dtype)
         if mode not in ("mean", "sum", "max"):
             raise ConfigError(f"mode is {mode!r}; it must be 'mean', 'sum' or 'max'")
         self.mode, self.include_last_offset = mode, include_last_offset
@@ -125,6 +163,12 @@ class EmbeddingBag(Embedding):
             include_last_offset=self.include_last_offset,
             padding_idx=padding,
         )
+
+
+def _moved_to_end(places: Tensor, is_removed: Tensor) -> Tensor:
+    """Returns the places in a matrix without the removed rows. Those all get the place after its last row."""
+    kept = (~is_removed).cumsum(0)
+    return torch.where(is_removed, kept[-1:], kept - 1)[places]
 
 
 def _as_int64(ids: Tensor) -> Tensor:

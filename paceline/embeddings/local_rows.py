@@ -3,32 +3,36 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Iterator, Mapping
 from typing import Any, NoReturn
 
+import numpy as np
 import torch
+from msgspec.structs import replace
 from torch import Tensor, optim
 
-from paceline.embeddings import row_passes
-from paceline.embeddings.row_table import PIECE, VALUES, Column, RowTable
+from paceline.embeddings import admission
+from paceline.embeddings.row_files import piece_rows
+from paceline.embeddings.row_records import COUNT, ID, LAST_STEP, VALUES, StateColumn, times, words
+from paceline.embeddings.row_store import RowGradient, RowOptimizer, RowSnapshot, RowStore
+from paceline.embeddings.table_spec import Array, TableSpec
 from paceline.errors import ConfigError
-from paceline.memory import disk_tensors
 
 
 class LocalRows:
-    """``width``: how many values a row has. ``seed``, ``scale``: a row that was never trained has values in
-    [-scale, scale) that depend on ``seed`` and its id.
+    """The ``RowSource`` of a script that runs alone. ``store`` also has the optimizer's state of the rows."""
 
-    ``optimizer.state`` has state of rows only while the optimizer steps them. Then the table has it."""
-
-    def __init__(self, width: int, dtype: torch.dtype, seed: int, scale: float, table: RowTable | None = None) -> None:
-        self.width, self.seed, self.scale = width, seed, scale
-        self.table = RowTable({VALUES: Column(width, dtype)}) if table is None else table
-        self._optimizer: weakref.ref[optim.Optimizer] | None = None  # the one whose state the table has
+    def __init__(self, spec: TableSpec) -> None:
+        self.store = RowStore(spec, None)
+        self._optimizer: weakref.ref[optim.Optimizer] | None = None  # the one whose state the store has
         self._before: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()  # those whose state was replaced
-        self._is_stepping = False
+
+    @property
+    def spec(self) -> TableSpec:
+        return self.store.spec
 
     def __len__(self) -> int:
-        return len(self.table)
+        return len(self.store)
 
     def __reduce_ex__(self, protocol: Any) -> NoReturn:
         raise ConfigError(
@@ -36,96 +40,45 @@ class LocalRows:
             fix="load its state_dict() into a new module",
         )
 
-    def values_of(self, ids: Tensor) -> Tensor:
-        """Returns the values of these ids: [ids, width]. ``ids``: int64 [n], without duplicates."""
-        rows = self.table.find(ids)
-        values, is_missing = self.table.read(VALUES, rows.clamp(min=0)), rows < 0
-        if is_missing.any():
-            initial = row_passes.initial(ids[is_missing], self.width, self.seed)
-            values[is_missing] = initial.to(values.dtype) * self.scale
-        return values
+    def read(self, ids: Tensor) -> tuple[Tensor, Tensor | None]:
+        return self.store.read(ids)
 
-    def everything(self) -> tuple[Tensor, Tensor]:
-        """Returns the ids and the values of all rows."""
-        return self.all_ids(), self.column()
+    def parts(self) -> Iterator[tuple[bytes, Iterator[Array]]]:
+        snapshot = self.store.snapshot()
+        yield snapshot.head, _pieces(snapshot)
 
-    def all_ids(self) -> Tensor:
-        """Returns the ids of all rows, in a file if they are many."""
-        ids = disk_tensors.empty(torch.Size([len(self)]), torch.int64)
-        for rows in self.table.pieces():
-            ids[rows[0] : rows[-1] + 1] = self.table.ids(rows)
-        return ids
+    def convert(self, dtype: torch.dtype) -> None:
+        """Gives the values and the state this dtype, as after ``model.double()``."""
+        head, name = self.store.table.head, str(dtype).removeprefix("torch.")
+        if name != head.spec.dtype:
+            spec = replace(head.spec, dtype=name)
+            spec.check()
+            self.store.table.set_head(replace(head, spec=spec, layout=replace(head.layout, dtype=name)))
 
-    def column(self, name: str = VALUES) -> Tensor:
-        """Returns a column of all rows, in the order of ``all_ids``, in a file if it is large."""
-        column = self.table.columns[name]
-        found = disk_tensors.empty(torch.Size([len(self), column.width]), column.dtype)
-        for rows in self.table.pieces():
-            found[rows[0] : rows[-1] + 1] = self.table.read(name, rows)
-        return found
+    # --- the optimizer ---
 
-    def replace(self, ids: Tensor, values: Tensor) -> None:
-        """Replaces all rows by these. As with any parameter, the optimizer keeps its state: that of the same ids."""
-        before = self.table
-        self.table = RowTable(before.columns)
-        for some in torch.arange(len(ids)).split(PIECE):
-            its = ids[some].cpu()
-            rows, old = self.table.add(its), before.find(its)
-            self.table.write(VALUES, rows, values[some])
-            for name in before.columns.keys() - {VALUES}:
-                self.table.write(name, rows[old >= 0], before.read(name, old[old >= 0]))
+    def has_state_of(self, optimizer: optim.Optimizer) -> bool:
+        return self._optimizer is not None and self._optimizer() is optimizer
 
-    def write(self, ids: Tensor, columns: dict[str, Tensor]) -> None:
-        """Writes columns of these ids' rows. Creates missing rows."""
-        rows = self.table.find(ids)
-        is_missing = rows < 0
-        if is_missing.any():
-            rows[is_missing] = self.table.add(ids[is_missing])
-        for name, values in columns.items():
-            self.table.write(name, rows, values)
+    def step(self, gradient: RowGradient, optimizer: RowOptimizer) -> None:
+        self.store.step(self.store.applied + 1, gradient, optimizer)
 
-    # --- an optimizer's step ---
-
-    def begin_step(self, optimizer: optim.Optimizer, weight: Tensor, ids: Tensor, start: float) -> None:
-        """Gives the optimizer the values and the state of these ids' rows. ``start``: the state of new rows."""
-        state = optimizer.state[weight]
-        given = {name: state.pop(name) for name in [*state] if is_by_row(state[name])}
-        if self._is_stepping:  # the optimizer's last step has failed
-            given = {}
-        columns = self.table.columns
-        if columns[VALUES].dtype != weight.dtype:  # as after ``model.double()``
-            self.table = self.table.with_columns(columns | {VALUES: Column(self.width, weight.dtype)})
-        if self._optimizer is None or self._optimizer() is not optimizer:
+    def adopt_state(self, optimizer: optim.Optimizer, weight: Tensor) -> None:
+        """Makes the store keep this optimizer's state, and moves what the script has loaded from
+        ``optimizer.state[weight]`` into the store. Raises ConfigError if that state is for other rows."""
+        self.convert(weight.dtype)
+        if not self.has_state_of(optimizer):
             self._change_optimizer(optimizer)
-        if given:
-            self._take_state(given, start)
-        self._is_stepping = True
-        weight.data = self.values_of(ids).to(weight.device)  # another step may have changed them since the lookup
-        state |= {name: values.to(weight.device) for name, values in self.state_of(ids).items()}
-
-    def state_of(self, ids: Tensor) -> dict[str, Tensor]:
-        """Returns the optimizer's state of these ids' rows."""
-        rows = self.table.find(ids)
-        is_missing, found = rows < 0, {}
-        for name, column in self.table.columns.items():
-            if name != VALUES:
-                found[name] = self.table.read(name, rows.clamp(min=0))
-                found[name][is_missing] = column.start
-        return found
-
-    def end_step(self, optimizer: optim.Optimizer, weight: Tensor, ids: Tensor, start: float) -> None:
-        """Writes the values and the state that the optimizer has computed to the table."""
-        state = optimizer.state[weight]
-        changed = {name: state.pop(name) for name in [*state] if is_by_row(state[name])}
-        self._set_columns(changed, start)
-        self.write(ids, changed | {VALUES: weight.detach()})
-        self._is_stepping = False
-
-    def saved_state(self, optimizer: optim.Optimizer) -> dict[str, Tensor]:
-        """Returns this optimizer's state of all rows, in the order of ``all_ids``."""
-        if self._optimizer is None or self._optimizer() is not optimizer:
-            return {}
-        return {name: self.column(name) for name in self.table.columns if name != VALUES}
+        state = optimizer.state.get(weight, {})
+        given = {name: value for name, value in state.items() if isinstance(value, Tensor) and value.dim() == 2}
+        scalars = {name: float(value) for name, value in state.items() if name not in given and value is not None}
+        # Adagrad makes state when it is created, with step 0
+        if (given or scalars) and scalars.get("step") != 0:
+            group = next(one for one in optimizer.param_groups if any(weight is its for its in one["params"]))
+            self._take_state(type(optimizer), given, scalars, float(group.get("initial_accumulator_value", 0.0)))
+        elif state:
+            self._drop_state()
+        optimizer.state.pop(weight, None)
 
     def _change_optimizer(self, optimizer: optim.Optimizer) -> None:
         if optimizer in self._before:
@@ -133,35 +86,82 @@ class LocalRows:
                 "two optimizers step the same Embedding in turn; its rows have the state of one",
                 fix="give the Embedding's parameters to one optimizer",
             )
-        if self._optimizer is not None and (before := self._optimizer()) is not None:
-            self._before.add(before)
+        if self._optimizer is not None:
+            self._drop_state()
+            if (before := self._optimizer()) is not None:
+                self._before.add(before)
         self._optimizer = weakref.ref(optimizer)
-        if len(self.table.columns) > 1:
-            self.table = self.table.with_columns({VALUES: self.table.columns[VALUES]})
 
-    def _take_state(self, given: dict[str, Tensor], start: float) -> None:
-        """Takes in state that the optimizer has got outside a step: for all rows, if the script has loaded it. Adagrad
-        also makes some when it is created, which is the same for each row."""
-        is_loaded = all(len(values) == len(self) for values in given.values())
-        if not is_loaded and not all(bool((values == start).all()) for values in given.values()):
+    def _drop_state(self) -> None:
+        head = self.store.table.head
+        self.store.table.set_head(replace(head, layout=replace(head.layout, state=(), optimizer=""), scalars={}))
+
+    def _take_state(self, kind: type, given: dict[str, Tensor], scalars: dict[str, float], start: float) -> None:
+        """``given`` has state for all records in their order, or for the live ones."""
+        table, lengths = self.store.table, {len(values) for values in given.values()}
+        has_all = lengths <= {len(self)}
+        if not has_all and lengths != {live := sum(int(table.head.is_live(some).sum()) for _, some in table.pieces())}:
             raise ConfigError(
-                f"the optimizer has loaded state of {max(map(len, given.values())):,} rows, and the Embedding has "
-                f"{len(self):,}",
+                f"the optimizer has loaded state of {max(lengths):,} rows, and the Embedding has {live:,}",
                 why="the model and its optimizer were saved at different moments, or only one of them was loaded",
                 fix="load both: model.load_state_dict(...), then optimizer.load_state_dict(...)",
             )
-        self._set_columns(given, start)
-        for rows in self.table.pieces() if is_loaded else ():
+        state = tuple(StateColumn(name, values.shape[1], start) for name, values in given.items())
+        layout = replace(table.head.layout, state=state, optimizer=kind.__name__)
+        table.set_head(replace(table.head, layout=layout, scalars=scalars))
+        done = 0
+        for _, piece in table.pieces() if given else ():
+            records = piece.copy() if has_all else piece[table.head.is_live(piece)]
+            columns = layout.columns(records)
             for name, values in given.items():
-                self.table.write(name, rows, values[rows])
+                columns[name].copy_(values[done : done + len(records)].detach())
+            self.store.put(records)
+            done += len(records)
 
-    def _set_columns(self, state: dict[str, Tensor], start: float) -> None:
-        wanted = {name: Column(values.shape[1], values.dtype, start) for name, values in state.items()}
-        columns = {VALUES: self.table.columns[VALUES]} | wanted
-        if columns != self.table.columns:
-            self.table = self.table.with_columns(columns)
+    # --- load_state_dict ---
+
+    @classmethod
+    def loaded(cls, spec: TableSpec, saved: Mapping[str, Tensor], before: LocalRows | None) -> LocalRows:
+        """Returns the rows of a module's ``state_dict()``, in their order. Raises ValueError if an id occurs twice.
+
+        As with any parameter, the optimizer keeps its state: that which ``before`` has for the same ids."""
+        rows = cls(replace(spec, seed=int(saved["seed"])))
+        table = rows.store.table
+        head = replace(table.head, steps=int(saved["steps"]), time_s=float(saved["time"]))
+        if before is not None:
+            old = before.store.table.head
+            head = replace(head, layout=old.layout, scalars=old.scalars)
+            rows._optimizer, rows._before = before._optimizer, before._before
+        table.set_head(head)
+        if spec.admit > 1 and "sketch" in saved:
+            admission.merge(table.sketch, saved["sketch"].cpu().numpy().tobytes())
+        for start in range(0, len(saved["ids"]), count := piece_rows(head.layout.size_bytes)):
+            some = {name: saved[name][start : start + count].detach().cpu() for name in BY_ROW}
+            ids, records = some["ids"].contiguous().numpy(), head.layout.blank().repeat(len(some["ids"]), axis=0)
+            if (np.diff(np.sort(ids)) == 0).any() or (table.locate(ids) >= 0).any():
+                raise ValueError("has an id twice")
+            if before is not None:
+                before.store.table.gather(before.store.live_places(ids), 0, records)
+            for word, name in ((ID, "ids"), (COUNT, "count"), (LAST_STEP, "last_step")):
+                words(records)[:, word] = some[name].numpy()
+            times(records)[:] = some["last_time"].double().numpy()
+            head.layout.columns(records)[VALUES].copy_(some[VALUES])
+            rows.store.put(records)
+        return rows
 
 
-def is_by_row(value: Any) -> bool:
-    """True for optimizer state that has values for each row of a table. Other state is for the whole parameter."""
-    return isinstance(value, Tensor) and value.dim() == 2
+BY_ROW = (
+    "ids",
+    VALUES,
+    "count",
+    "last_step",
+    "last_time",
+)  # entries of a module's state_dict with a value for each row
+
+
+def _pieces(snapshot: RowSnapshot) -> Iterator[Array]:
+    try:
+        while len(records := snapshot.take(piece_rows(snapshot.record_bytes))):
+            yield records
+    finally:
+        snapshot.close()

@@ -1,28 +1,32 @@
 """Finds rows by their ids, copies rows, and computes initial values: in C (row_passes.c), or in numpy if that file was
 not compiled when paceline was installed (hatch_build.py).
 
-An index is an int64 array [2^k, 2] of ids and places. ``table`` is the uint8 array of a file of records, each ``size``
-bytes long. The caller makes sure that ``rows`` are rows of the table.
+An index is a uint64 array [2^k]; an entry has 24 bits of an id's hash and 40 bits with its place + 1. ``records`` is a
+contiguous uint8 array [n, bytes of a record]. Ids and places are contiguous int64 arrays. The caller makes sure that
+places are rows of ``records``.
 """
 
 from __future__ import annotations
 
 import ctypes
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-Array = np.ndarray[Any, Any]
+from paceline.embeddings.table_spec import Array, TableSpec, mixed
+from paceline.params.table import DTYPES
+
+_PLACE = np.uint64((1 << 40) - 1)
 
 
 def _load() -> ctypes.CDLL | None:
     at, number = ctypes.c_void_p, ctypes.c_int64
     try:
         library = ctypes.CDLL(str(Path(__file__).with_name("libcompiled.so")))
-        library.paceline_find.argtypes = library.paceline_enter.argtypes = [at, number, at, number, at]
+        library.paceline_locate.argtypes = [at, number, at, number, at, number, at]
+        library.paceline_insert.argtypes = [at, number, at, number, number]
         library.paceline_gather.argtypes = library.paceline_scatter.argtypes = [at, number, at, number, number, at]
         library.paceline_initial.argtypes = [at, number, number, ctypes.c_uint64, at]
     except (OSError, AttributeError):  # not compiled, or compiled from older sources
@@ -33,82 +37,66 @@ def _load() -> ctypes.CDLL | None:
 native = _load()
 
 
-def find(index: Array, ids: Tensor) -> Tensor:
-    """Returns the row number of each id, -1 for ids without a row."""
-    rows = torch.full_like(ids, -1)
+def locate(index: Array, records: Array, ids: Array) -> Array:
+    """Returns the place of each id, -1 for ids without a record. The C function also prefetches records from disk."""
+    places = np.full(len(ids), -1, np.int64)
     if native is not None:
-        native.paceline_find(index.ctypes.data, len(index) - 1, ids.data_ptr(), len(ids), rows.data_ptr())
-        return rows
-    wanted, found, left = ids.numpy(), rows.numpy(), np.arange(len(ids))
-    at = _first_places(index, wanted)
+        table = records.ctypes.data, records.shape[1]
+        native.paceline_locate(index.ctypes.data, len(index) - 1, *table, ids.ctypes.data, len(ids), places.ctypes.data)
+        return places
+    hashes, left, stored = mixed(ids.view(np.uint64)), np.arange(len(ids)), records.view(np.int64)[:, 0]
+    at = hashes.view(np.int64) & (len(index) - 1)
     while len(left):
         entries = index[at]
-        is_used, is_hit = entries[:, 1] != 0, entries[:, 0] == wanted[left]
-        found[left[is_used & is_hit]] = entries[is_used & is_hit, 1] - 1
-        goes_on = is_used & ~is_hit
-        left, at = left[goes_on], (at[goes_on] + 1) % len(index)
-    return rows
+        found = (entries & _PLACE).view(np.int64) - 1
+        is_hit = (found >= 0) & ((entries ^ hashes[left]) <= _PLACE)
+        is_hit[is_hit] = stored[found[is_hit]] == ids[left[is_hit]]
+        places[left[is_hit]] = found[is_hit]
+        continues = (found >= 0) & ~is_hit
+        left, at = left[continues], (at[continues] + 1) % len(index)
+    return places
 
 
-def enter(index: Array, ids: Tensor, rows: Tensor) -> None:
-    """Adds ids that the index does not have. It must have more free entries than that."""
+def insert(index: Array, ids: Array, first: int) -> None:
+    """Enters ids with the places from ``first`` on, unless they have these entries. The index must have room."""
     if native is not None:
-        native.paceline_enter(index.ctypes.data, len(index) - 1, ids.data_ptr(), len(ids), rows.data_ptr())
+        native.paceline_insert(index.ctypes.data, len(index) - 1, ids.ctypes.data, len(ids), first)
         return
-    new, places, left = ids.numpy(), rows.numpy() + 1, np.arange(len(ids))
-    at = _first_places(index, new)
-    while len(left):
-        free = np.flatnonzero(index[at, 1] == 0)
-        winners = free[np.unique(at[free], return_index=True)[1]]  # several ids may want the same free entry
-        index[at[winners], 0] = new[left[winners]]
-        index[at[winners], 1] = places[left[winners]]
-        left, at = np.delete(left, winners), (np.delete(at, winners) + 1) % len(index)
+    hashes = mixed(ids.view(np.uint64))
+    entries = (hashes & ~_PLACE) | np.arange(first + 1, first + 1 + len(ids), dtype=np.uint64)
+    at = hashes.view(np.int64) & (len(index) - 1)
+    while len(entries):
+        is_free = index[at] == 0
+        index[at[is_free]] = entries[is_free]  # if several ids want the same entry, one gets it
+        continues = index[at] != entries
+        entries, at = entries[continues], (at[continues] + 1) % len(index)
 
 
-def gather(table: Array, size: int, rows: Tensor, start: int, width: int) -> Tensor:
-    """Returns a copy of the bytes ``[start, start + width)`` of each record: uint8 [rows, width]."""
-    out = torch.empty(len(rows), width, dtype=torch.uint8)
+def gather(records: Array, places: Array, start: int, out: Array) -> None:
+    """Fills ``out``, uint8 [places, n], with the bytes ``[start, start + n)`` of each record. Skips places below 0."""
     if native is not None:
-        native.paceline_gather(table.ctypes.data + start, size, rows.data_ptr(), len(rows), width, out.data_ptr())
+        table = records.ctypes.data + start, records.shape[1]
+        native.paceline_gather(*table, places.ctypes.data, len(places), out.shape[1], out.ctypes.data)
     else:
-        out.numpy()[:] = _records(table, size)[rows.numpy(), start : start + width]
-    return out
+        out[places >= 0] = records[places[places >= 0], start : start + out.shape[1]]
 
 
-def scatter(table: Array, size: int, rows: Tensor, start: int, values: Tensor) -> None:
-    """Writes ``values``, uint8 [rows, width], to each record from its byte ``start`` on."""
+def scatter(records: Array, places: Array, new: Array) -> None:
+    """Overwrites the records at these places."""
     if native is not None:
-        width = values.shape[1]
-        native.paceline_scatter(table.ctypes.data + start, size, rows.data_ptr(), len(rows), width, values.data_ptr())
+        size = records.shape[1]
+        native.paceline_scatter(records.ctypes.data, size, places.ctypes.data, len(places), size, new.ctypes.data)
     else:
-        _records(table, size)[rows.numpy(), start : start + values.shape[1]] = values.numpy()
+        records[places] = new
 
 
-def initial(ids: Tensor, width: int, seed: int) -> Tensor:
-    """Returns values in [-1, 1) that depend on seed, id and column alone: float32 [ids, width]."""
-    out = torch.empty(len(ids), width, dtype=torch.float32)
+def initial_values(spec: TableSpec, ids: Array) -> Tensor:
+    """Returns the values of untrained rows: [ids, width]. They depend on seed, id and column alone."""
+    out, seed = np.empty((len(ids), spec.width), np.float32), spec.seed % 2**64
     if native is not None:
-        native.paceline_initial(ids.data_ptr(), len(ids), width, seed, out.data_ptr())
-        return out
-    own = _mixed(ids.numpy().view(np.uint64) + np.array([seed], np.uint64))
-    columns = np.arange(width, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
-    bits = _mixed(own[:, None] + columns) >> np.uint64(40)
-    out.numpy()[:] = bits.astype(np.float32) * np.float32(2**-23) - np.float32(1)
-    return out
-
-
-def _records(table: Array, size: int) -> Array:
-    return table[: len(table) // size * size].reshape(-1, size)
-
-
-def _first_places(index: Array, ids: Array) -> Array:
-    places: Array = _mixed(ids.view(np.uint64)) & np.uint64(len(index) - 1)
-    return places.astype(np.int64)
-
-
-def _mixed(values: Array) -> Array:
-    """The last steps of splitmix64, as ``mix`` in C."""
-    values = (values ^ (values >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-    values = (values ^ (values >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    mixed: Array = values ^ (values >> np.uint64(31))
-    return mixed
+        native.paceline_initial(ids.ctypes.data, len(ids), spec.width, seed, out.ctypes.data)
+    else:
+        own = mixed(ids.view(np.uint64) + np.array([seed], np.uint64))
+        columns = np.arange(spec.width, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
+        out[:] = (mixed(own[:, None] + columns) >> np.uint64(40)).astype(np.float32) * np.float32(2**-23) - 1
+    return torch.from_numpy(out).to(DTYPES[spec.dtype]).mul_(spec.scale)

@@ -1,150 +1,237 @@
-"""Rows in mapped files, found by 64-bit ids. The kernel keeps the rows in use in memory, and the others on disk.
+"""Keeps a table's records in mapped files, and changes them atomically, even if the process is killed.
 
-The file ``ids`` has the number of rows, and then their ids. The file ``records`` has each row's values and optimizer
-state side by side, so a row that is only on disk is read at once. Rows are in the order in which their ids came: those
-that come often tend to come early, so the pages in memory answer most lookups.
+The files:
+
+    records.N   the records, in the order in which their ids came. Frequent ids tend to come early, so the pages in
+                memory answer most lookups.
+    index.N     a hash index from ids to places in ``records.N``
+    sketch      the counters for admission
+    redo        the places and new records of the last change, and its counters
+    commit      one byte, and two slots for a ``TableState``. The byte selects the valid slot.
+
+A change reserves all disk space, writes ``redo`` and the other slot, and stores the byte: now it counts. Then it copies
+``redo`` to the other files, and stores the byte again to say so. A new process repeats an unfinished copy. New files of
+records or of the index count when a valid slot names them. Nothing is synced: the files outlive the process, but not a
+crash of the machine.
 """
 
 from __future__ import annotations
 
-import mmap
-import os
-import tempfile
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any
 
+import msgspec
 import numpy as np
-import torch
-from torch import Tensor
+from msgspec.structs import replace
 
-from paceline.embeddings import row_passes
-from paceline.memory.disk_tensors import folder_on_disk
-from paceline.memory.segment import map_file
+from paceline.embeddings import admission, row_passes
+from paceline.embeddings.row_files import GrowingFile, RecordFile, piece_rows
+from paceline.embeddings.row_records import ID, RecordLayout, TableHead, damaged, encode_head, words
+from paceline.embeddings.row_snapshot import RowSnapshot
+from paceline.embeddings.table_spec import Array, TableSpec
+from paceline.errors import ConfigError
 
-VALUES = "weight"  # the column that a lookup returns
-PIECE = 1 << 16  # rows that are copied at once, if all are
-_LEAST_BYTES = 1 << 16
-_FULL = 0.6  # share of used entries at which the index is replaced by one of twice the size
+_SLOT, _IS_COPYING, _IS_VALID = 1, 2, 4  # bits of the commit byte
+_SLOT_BYTES = 1 << 13
+_LEAST_ENTRIES = 1 << 11
+_FULL = 0.75  # share of used entries at which the index is replaced by one of twice the size
 
 
-class Column(NamedTuple):
-    width: int
-    dtype: torch.dtype
-    start: float = 0.0  # the value in new rows
+class TableState(msgspec.Struct, frozen=True):
+    """Everything that a commit changes besides records and counters."""
 
-    @property
-    def size_bytes(self) -> int:
-        return self.width * self.dtype.itemsize
+    head: TableHead
+    applied: int = 0  # the caller's number of the last step
+    dropped_at: int = 0  # the table's step at which expired records were last removed
+    restored_at: int = -1  # the table's step after the last restore
+    records_file: int = 0
+    index_file: int = 0
+    entries: int = _LEAST_ENTRIES
+    redo: tuple[int, int, int] = (0, 0, 0)  # records, counters, the first new place
 
 
 class RowTable:
-    """``columns``: what a record has, by name. ``folder``: where the files are, which stay if the process is killed. If
-    it is None, they have no names and end with this object. Raises HostError if the disk is full."""
+    """``folder``: where the files are. If it is None, they have no names and end with this object.
 
-    def __init__(self, columns: Mapping[str, Column], folder: Path | None = None) -> None:
-        self.columns = dict(columns)
-        self._starts, self._size = dict[str, int](), 0
-        for name, column in columns.items():
-            self._starts[name] = self._size
-            self._size += -(-column.size_bytes // 8) * 8  # each column begins at a multiple of 8 bytes
-        self._ids, self._records = _File(folder, "ids"), _File(folder, "records")
-        self._index = _new_index(1 << 12)
-        self._enter(0)
+    Methods that write raise HostError if the disk is full, and then have changed no row."""
 
-    def __len__(self) -> int:
-        return int(self._ids.data[:8].view(np.int64)[0])
+    def __init__(self, spec: TableSpec, folder: Path | None) -> None:
+        self._folder = folder
+        self._snapshots: weakref.WeakSet[RowSnapshot] = weakref.WeakSet()
+        self._commit = GrowingFile(folder, "commit", 3 * _SLOT_BYTES)
+        self.state = self._load(spec)
+        self._remove_unused()
+        self._file = RecordFile(folder, f"records.{self.state.records_file}", self.head.layout.size_bytes)
+        self._index = self._open_index(self.state.index_file, self.state.entries)
+        self._redo = GrowingFile(folder, "redo")
+        has_sketch = spec.admit > 1 or self.state.redo[1]
+        self.sketch = GrowingFile(folder, "sketch", admission.COUNTERS).data if has_sketch else np.zeros(0, np.uint8)
+        if len(self._file.records) < self.state.head.rows:
+            raise damaged(f"the file of records in {folder} is too short")
+        if self._commit.data[0] & _IS_COPYING:
+            self._copy_redo()
 
-    def find(self, ids: Tensor) -> Tensor:
-        """Returns the row number of each id, -1 for ids without a row. ``ids``: int64 [n]."""
-        return row_passes.find(self._index, ids)
+    @property
+    def head(self) -> TableHead:
+        return self.state.head
 
-    def add(self, ids: Tensor) -> Tensor:
-        """Creates rows for ids that have none, with the columns' starting values. Returns their numbers."""
-        first, count = len(self), len(self) + len(ids)
-        self._ids.reserve(8 * (count + 1))
-        self._records.reserve(self._size * count)
-        rows = torch.arange(first, count)
-        for name, column in self.columns.items():
-            self.write(name, rows, torch.full((len(ids), column.width), column.start, dtype=column.dtype))
-        numbers = self._ids.data.view(np.int64)
-        numbers[first + 1 : count + 1] = ids.numpy()
-        numbers[0] = count  # last: if the process is killed before, there are no new rows
-        self._enter(first)
-        return rows
+    def locate(self, ids: Array) -> Array:
+        """Returns the place of each id, -1 for ids without a record."""
+        return row_passes.locate(self._index, self._file.records, ids)
 
-    def read(self, name: str, rows: Tensor) -> Tensor:
-        """Returns a copy of one column: [rows, width]."""
-        column = self.columns[name]
-        data = row_passes.gather(self._records.data, self._size, rows, self._starts[name], column.size_bytes)
-        return data.view(column.dtype)
+    def gather(self, places: Array, start: int, out: Array) -> Array:
+        """Fills and returns ``out`` with each record's bytes from ``start`` on. Skips places below 0."""
+        row_passes.gather(self._file.records, places, start, out)
+        return out
 
-    def write(self, name: str, rows: Tensor, values: Tensor) -> None:
-        data = values.detach().to("cpu", self.columns[name].dtype).contiguous().view(torch.uint8)
-        row_passes.scatter(self._records.data, self._size, rows, self._starts[name], data)
+    def pieces(self) -> Iterator[tuple[int, Array]]:
+        """Yields views of all records, each with its first place."""
+        file, rows = self._file, self.head.rows
+        for start in range(0, rows, count := piece_rows(file.record_bytes)):
+            yield start, file.between(start, min(start + count, rows))
 
-    def ids(self, rows: Tensor) -> Tensor:
-        """Returns a copy of these rows' ids."""
-        return torch.from_numpy(self._ids.data.view(np.int64)[rows.numpy() + 1])
-
-    def pieces(self, first: int = 0) -> Iterator[Tensor]:
-        """Yields all row numbers from ``first`` on, in tensors of some ten thousand."""
-        for start in range(first, len(self), PIECE):
-            yield torch.arange(start, min(start + PIECE, len(self)))
-
-    def with_columns(self, columns: Mapping[str, Column]) -> RowTable:
-        """Returns a table with the same rows and other columns, in files without names. Copies the common columns."""
-        new = RowTable(columns)
-        for rows in self.pieces():
-            new.add(self.ids(rows))
-            for name in columns.keys() & self.columns.keys():
-                new.write(name, rows, self.read(name, rows))
-        return new
+    def snapshot(self) -> RowSnapshot:
+        head = encode_head(self.head, admission.encode(self.sketch))
+        snapshot = RowSnapshot(head, self._file, self.head.rows, self._folder)
+        self._snapshots.add(snapshot)
+        return snapshot
 
     def drop_from_memory(self) -> None:
-        """Writes all rows to the disk and frees their memory. If memory is short, the kernel does that itself."""
-        self._records.drop_from_memory()
+        self._file.drop_from_memory()
 
-    def _enter(self, first: int) -> None:
-        """Adds the rows from ``first`` on to the index, which is in this process's memory only."""
-        size = len(self._index)
-        while len(self) > _FULL * size:
-            size *= 2
-        if size > len(self._index):  # all rows are entered again: faster than moving entries at random places
-            self._index, first = _new_index(size), 0
-        for rows in self.pieces(first):
-            row_passes.enter(self._index, self.ids(rows), rows)
+    def stage(self, count: int) -> Array:
+        """Returns room in the redo file for the records of the next ``commit``: uint8 [count, record bytes]."""
+        self._redo.reserve(count * (self._file.record_bytes + 8))
+        return self._redo_parts(count, 0)[0]
 
+    def commit(self, state: TableState, places: Array, counters: Array | None = None) -> None:
+        """Writes the staged records to ``places``, raises ``counters`` in the sketch, and sets ``state``: all or
+        nothing. Records with a place below 0 are appended."""
+        counters = np.zeros(0, np.int64) if counters is None else counters
+        first, is_new = self.head.rows, places < 0
+        rows = first + int(np.count_nonzero(is_new))
+        self._file.reserve_records(rows)
+        self._redo.reserve(len(places) * (self._file.record_bytes + 8) + counters.nbytes)
+        if rows > _FULL * self.state.entries:
+            self._grow_index(rows)
+        for snapshot in self._snapshots:
+            snapshot.keep(self._file, places)
+        _, targets, raised = self._redo_parts(len(places), len(counters))
+        targets[:], raised[:] = places, counters
+        targets[is_new] = np.arange(first, rows)
+        index = {"index_file": self.state.index_file, "entries": self.state.entries}
+        state = replace(state, head=replace(state.head, rows=rows), redo=(len(places), len(counters), first), **index)
+        try:
+            self._store(state, _IS_COPYING)
+            self._copy_redo()
+        except BaseException:  # such as KeyboardInterrupt: the script may still save the table
+            self.state = self._load(self.head.spec)
+            if self._commit.data[0] & _IS_COPYING:
+                self._copy_redo()
+            raise
 
-class _File:
-    """A mapped file that grows. ``data``: its bytes; arrays made of it are of no use after ``reserve``."""
-
-    def __init__(self, folder: Path | None, name: str) -> None:
-        if folder is None:
-            self._folder = Path(folder_on_disk())
-            self._file = tempfile.TemporaryFile(dir=self._folder, buffering=0)  # noqa: SIM115  closed with this object
+    def set_head(self, head: TableHead, **changes: Any) -> None:
+        """Sets the head and other fields of the state. Copies all records to a new file if their columns change."""
+        state = replace(self.state, head=replace(head, rows=self.head.rows), **changes)
+        if head.layout.has_bytes_of(self.head.layout):
+            self._store(state)
         else:
-            self._folder = folder
-            self._file = open(os.open(folder / name, os.O_RDWR | os.O_CREAT, 0o600), "r+b", buffering=0)  # noqa: SIM115
-        weakref.finalize(self, self._file.close)
-        self.data: row_passes.Array = np.zeros(0, np.uint8)
-        self._map(max(os.fstat(self._file.fileno()).st_size, _LEAST_BYTES))
+            old = self.head.layout
+            self._rewrite(state, (head.layout.converted(records, old) for _, records in self.pieces()))
 
-    def reserve(self, size_bytes: int) -> None:
-        if size_bytes > len(self.data):
-            self._map(max(size_bytes, len(self.data) * 5 // 4) // 8 * 8 + 8)
+    def drop_expired(self) -> None:
+        """Copies the live records to a new file. Open snapshots keep the old file until they are closed."""
+        live = (records[self.head.is_live(records)] for _, records in self.pieces())
+        self._rewrite(replace(self.state, dropped_at=self.head.steps), live)
 
-    def drop_from_memory(self) -> None:
-        self._memory.flush()
-        self._memory.madvise(mmap.MADV_DONTNEED)
-        os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    def _redo_parts(self, count: int, counters: int) -> tuple[Array, Array, Array]:
+        size = self._file.record_bytes
+        numbers = self._redo.data[count * size : count * (size + 8) + 8 * counters].view(np.int64)
+        return self._redo.data[: count * size].reshape(count, size), numbers[:count], numbers[count:]
 
-    def _map(self, size_bytes: int) -> None:
-        self._memory = map_file(self._file.fileno(), size_bytes, self._folder)
-        self._memory.madvise(mmap.MADV_RANDOM)  # a row needs one page, not those around it
-        self.data = np.frombuffer(self._memory, np.uint8)
+    def _copy_redo(self) -> None:
+        count, counters, first = self.state.redo
+        records, places, raised = self._redo_parts(count, counters)
+        self._file.read_ahead(first * self._file.record_bytes, self.head.rows * self._file.record_bytes)
+        row_passes.scatter(self._file.records, places, records)
+        row_passes.insert(self._index, words(records)[:, ID][places >= first], first)
+        admission.raise_counters(self.sketch, raised)
+        self._commit.data[0] &= _IS_VALID | _SLOT
+
+    def _grow_index(self, rows: int) -> None:
+        try:
+            state, index = self._new_index(self.state, self._file, rows)
+            self._store(state)
+            self._index = index
+        finally:
+            self._remove_unused()
+
+    def _rewrite(self, state: TableState, pieces: Iterator[Array]) -> None:
+        try:
+            number, rows = state.records_file + 1, 0
+            file = RecordFile(self._folder, f"records.{number}", state.head.layout.size_bytes)
+            for records in pieces:
+                file.reserve_records(rows + len(records))
+                file.between(rows, rows + len(records))[:] = records
+                rows += len(records)
+            state, index = replace(state, head=replace(state.head, rows=rows), records_file=number), self._index
+            if rows != self.head.rows:
+                state, index = self._new_index(state, file, rows)
+            self._store(state)
+            self._file, self._index = file, index
+        finally:
+            self._remove_unused()
+
+    def _new_index(self, state: TableState, file: RecordFile, room: int) -> tuple[TableState, Array]:
+        """Builds an index of the records in ``file``, with room for ``room`` ids."""
+        entries, rows = _LEAST_ENTRIES, state.head.rows
+        while room > _FULL * entries:
+            entries *= 2
+        index = self._open_index(state.index_file + 1, entries)
+        for start in range(0, rows, count := piece_rows(file.record_bytes)):
+            row_passes.insert(index, words(file.between(start, min(start + count, rows)))[:, ID].copy(), start)
+        return replace(state, index_file=state.index_file + 1, entries=entries), index
+
+    def _open_index(self, number: int, entries: int) -> Array:
+        file = GrowingFile(self._folder, f"index.{number}", 8 * entries)
+        file.read_ahead(0, 8 * entries)
+        return file.data[: 8 * entries].view(np.uint64)
+
+    def _remove_unused(self) -> None:
+        if self._folder is not None:
+            used = f"records.{self.state.records_file}", f"index.{self.state.index_file}"
+            for path in [*self._folder.glob("records.[0-9]*"), *self._folder.glob("index.[0-9]*")]:
+                if path.name not in used:
+                    path.unlink()
+
+    def _store(self, state: TableState, flags: int = 0) -> None:
+        slot, encoded = ~int(self._commit.data[0]) & _SLOT, msgspec.msgpack.encode(state)
+        self._slot(slot)[: 4 + len(encoded)] = np.frombuffer(len(encoded).to_bytes(4, "little") + encoded, np.uint8)
+        self._commit.data[0] = _IS_VALID | slot | flags
+        self.state = state
+
+    def _load(self, spec: TableSpec) -> TableState:
+        byte = int(self._commit.data[0])
+        if not byte & _IS_VALID:
+            return TableState(TableHead(spec, RecordLayout(spec.width, spec.dtype)))
+        slot = self._slot(byte & _SLOT).tobytes()
+        try:
+            state = msgspec.msgpack.decode(slot[4 : 4 + int.from_bytes(slot[:4], "little")], type=TableState)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise damaged(f"the file commit in {self._folder} cannot be decoded: {error}") from None
+        check_fit(spec, state.head.spec)
+        return replace(state, head=replace(state.head, spec=replace(spec, seed=state.head.spec.seed)))
+
+    def _slot(self, slot: int) -> Array:
+        return self._commit.data[(1 + slot) * _SLOT_BYTES : (2 + slot) * _SLOT_BYTES]
 
 
-def _new_index(size: int) -> row_passes.Array:
-    return np.zeros((size, 2), np.int64)
+def check_fit(spec: TableSpec, saved: TableSpec) -> None:
+    """Raises ConfigError if saved rows cannot be rows of this table."""
+    if (saved.width, saved.dtype) != (spec.width, spec.dtype):
+        raise ConfigError(
+            f"saved rows have {saved.width} values of {saved.dtype}; the Embedding has {spec.width} of {spec.dtype}",
+            fix=f"paceline.Embedding({saved.width}, dtype=torch.{saved.dtype})",
+        )

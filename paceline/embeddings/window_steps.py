@@ -1,7 +1,7 @@
 """Lets torch's optimizers step the rows of an ``Embedding``, whose parameter has only the rows of one step.
 
-Two hooks, which torch calls for every optimizer, put the rows' state into the optimizer before its ``step()``, and take
-it out after. So a row changes only in steps that have used it.
+Two hooks, which torch calls for every optimizer, hide the rows' gradient from the optimizer's ``step()``, and then make
+the store step the rows with that optimizer's class and hyper-parameters. So a row changes only in steps that used it.
 """
 
 from __future__ import annotations
@@ -15,57 +15,62 @@ from torch import Tensor, optim
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from paceline.embeddings.local_rows import LocalRows
-from paceline.embeddings.row_adagrad import RowAdagrad
-from paceline.errors import ConfigError
-from paceline.params import rows
+from paceline.embeddings.row_source import RowSource
+from paceline.embeddings.row_state_dicts import optimizer_state
+from paceline.embeddings.row_store import RowGradient, RowOptimizer, check_optimizer
 
-# These treat all values alike, or all rows, and their state begins with one number.
-_POSSIBLE = (
-    optim.SGD,
-    optim.Adagrad,
-    optim.SparseAdam,
-    optim.Adam,
-    optim.AdamW,
-    optim.RMSprop,
-    optim.Adadelta,
-    optim.Adamax,
-    optim.NAdam,
-    optim.RAdam,
-    RowAdagrad,
-)
 _WINDOW = "_paceline_window"  # attribute of the parameter
 _seen: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()  # their ``state_dict`` has the state of all rows
+_hidden: weakref.WeakKeyDictionary[Window, Tensor] = weakref.WeakKeyDictionary()  # gradients, during a step
 _hooks: list[Any] = []
 
 
 class Window:
-    """The rows that the lookups since the last step have used. ``weight``, a parameter, has their values, and
-    ``weight.grad`` their gradient. ``rows`` has the whole table."""
+    """The rows that the lookups since the last step have used. ``weight``, a parameter, has their values at the lookup,
+    and ``weight.grad`` their gradient. ``rows`` has the whole table. ``on_lookup`` gets the ids of each lookup, as the
+    script gave them."""
 
-    def __init__(self, weight: Tensor, rows: LocalRows) -> None:
+    def __init__(self, weight: Tensor, rows: RowSource) -> None:
         self.weight, self.rows = weight, rows
-        self.ids = torch.empty(0, dtype=torch.int64)
+        self.on_lookup: Callable[[Tensor], None] | None = None
+        self.ids = self._used = self._counts = torch.empty(0, dtype=torch.int64)
+        self._version = -1  # of ``weight.grad`` after the last backward pass
         setattr(weight, _WINDOW, weakref.ref(self))
         if not _hooks:
             _hooks.extend([register_optimizer_step_pre_hook(_before), register_optimizer_step_post_hook(_after)])
 
-    def add(self, ids: Tensor, values: Tensor) -> None:
+    def add(self, ids: Tensor, values: Tensor, used: Tensor, counts: Tensor) -> None:
         """Adds the rows of one lookup and their gradient, ``values.grad``. Several lookups may have the same ids."""
         gradient, values.grad, before = values.grad, None, self.weight.grad
         assert gradient is not None
         values = values.detach()
-        if before is not None and before.any():  # else ``zero_grad(set_to_none=False)`` has begun a new step
+        # ``zero_grad(set_to_none=False)`` begins a new step, but a lookup whose gradient is zero does not
+        if before is not None and (before._version == self._version or before.any()):
+            has_same_ids = used is ids and self._used is self.ids
             ids, places = torch.unique(torch.cat([self.ids, ids]), return_inverse=True)
-            places = places.to(values.device)
-            shape = len(ids), values.shape[1]
+            used, at = (ids, places) if has_same_ids else torch.cat([self._used, used]).unique(return_inverse=True)
+            counts = torch.zeros_like(used).index_add_(0, at, torch.cat([self._counts, counts]))
+            places, shape = places.to(values.device), (len(ids), values.shape[1])
             gradient = values.new_zeros(shape).index_add_(0, places, torch.cat([before, gradient]))
             values = values.new_empty(shape).index_copy_(0, places, torch.cat([self.weight.data, values]))
         self.set(ids, values, gradient)
+        self._used, self._counts = used, counts
 
     def set(self, ids: Tensor, values: Tensor, gradient: Tensor) -> None:
         self.ids, self.weight.grad = ids, None
         self.weight.data = values
-        self.weight.grad = gradient
+        self.weight.grad, self._version = gradient, gradient._version
+        self._used, self._counts = ids, torch.zeros_like(ids)
+
+    def gradient(self) -> RowGradient | None:
+        """Returns the gradient on the CPU, and the occurrences since the last step. Shares ``weight.grad``'s memory."""
+        if self.weight.grad is None:
+            return None
+        return RowGradient(self.ids, self.weight.grad.detach().cpu(), self._used, self._counts)
+
+    def stepped(self) -> None:
+        """Forgets the occurrences, which a step has counted. The gradient stays until ``zero_grad``, as in torch."""
+        self._used, self._counts = self.ids, torch.zeros_like(self.ids)
 
 
 def windows(optimizer: optim.Optimizer) -> Iterator[tuple[dict[str, Any], Tensor, Window]]:
@@ -75,59 +80,64 @@ def windows(optimizer: optim.Optimizer) -> Iterator[tuple[dict[str, Any], Tensor
                 yield group, weight, found
 
 
+def save_rows_with(optimizer: optim.Optimizer) -> None:
+    """Makes ``optimizer.state_dict()`` include the state of all rows. The optimizer's first step also does that."""
+    if optimizer not in _seen:
+        _seen.add(optimizer)
+        optimizer.register_state_dict_post_hook(_add_state)
+
+
 def _before(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> Any:
-    if next(windows(optimizer), None) is None:
+    found = [window for _, _, window in windows(optimizer)]
+    if found:
+        save_rows_with(optimizer)
+    if not any(isinstance(window.rows, LocalRows) for window in found):
         return None
-    if type(optimizer) not in _POSSIBLE:
-        names = ", ".join(one.__name__ for one in _POSSIBLE)
-        raise ConfigError(
-            f"{type(optimizer).__name__} cannot step a paceline.Embedding, which works with {names}",
-            fix="give the Embedding's parameters to an optimizer of their own",
-        )
+    check_optimizer(type(optimizer))
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
     if closure is None:
-        _begin(optimizer)
+        _hide_gradients(optimizer)
         return None
 
     def compute() -> Any:  # the gradients are there when the script's closure has returned
         loss = closure()
-        _begin(optimizer)
+        _hide_gradients(optimizer)
         return loss
 
     return (optimizer, compute), {}
 
 
-def _begin(optimizer: optim.Optimizer) -> None:
-    if optimizer not in _seen:
-        _seen.add(optimizer)
-        optimizer.register_state_dict_post_hook(_add_state)
-    for group, weight, window in windows(optimizer):
-        if weight.grad is None:
-            continue
-        window.rows.begin_step(optimizer, weight, window.ids, _start(group))
-        if isinstance(optimizer, optim.SparseAdam):  # accepts only sparse gradients
-            places = torch.arange(len(weight), device=weight.device)
-            weight.grad = rows.gradient_of(rows.Rows(places, weight.grad), weight.shape)
+def _hide_gradients(optimizer: optim.Optimizer) -> None:
+    stepped = []
+    for _, weight, window in windows(optimizer):
+        _hidden.pop(window, None)  # left by a step that has failed
+        if isinstance(window.rows, LocalRows) and weight.grad is not None:
+            window.rows.adopt_state(optimizer, weight)
+            stepped.append((window, weight.grad))
+    for window, gradient in stepped:
+        _hidden[window], window.weight.grad = gradient, None
 
 
 def _after(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> None:
-    for group, weight, window in windows(optimizer):
-        if weight.grad is None:
-            continue
-        if weight.grad.is_sparse:
-            weight.grad = weight.grad._values()
-        window.rows.end_step(optimizer, weight, window.ids, _start(group))
-
-
-def _start(group: dict[str, Any]) -> float:
-    return float(group.get("initial_accumulator_value", 0.0))
+    stepped = [(group, window) for group, _, window in windows(optimizer) if window in _hidden]
+    for _, window in stepped:
+        window.weight.grad = _hidden.pop(window)
+    for group, window in stepped:
+        gradient, options = window.gradient(), {name: value for name, value in group.items() if name != "params"}
+        assert gradient is not None
+        assert isinstance(window.rows, LocalRows)
+        window.rows.step(gradient, RowOptimizer(type(optimizer), options))
+        window.stepped()
 
 
 def _add_state(optimizer: optim.Optimizer, saved: dict[str, Any]) -> None:
     """Adds the state of all rows to what ``optimizer.state_dict()`` returns."""
     numbers = [number for group in saved["param_groups"] for number in group["params"]]
     weights = [weight for group in optimizer.param_groups for weight in group["params"]]
-    places: Callable[[Tensor], int] = dict(zip(weights, numbers, strict=True)).__getitem__
+    places = dict(zip(weights, numbers, strict=True))
     for _, weight, window in windows(optimizer):
-        if state := window.rows.saved_state(optimizer):
-            saved["state"][places(weight)] = saved["state"].get(places(weight), {}) | state
+        rows = window.rows
+        if isinstance(rows, LocalRows) and (optimizer.state.get(weight) or not rows.has_state_of(optimizer)):
+            continue  # state that the script has loaded is in the optimizer until the next step
+        if state := optimizer_state(rows, type(optimizer)):
+            saved["state"][places[weight]] = state

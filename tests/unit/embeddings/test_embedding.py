@@ -26,7 +26,7 @@ class Known(nn.Module):
 
     def __init__(self, ours: paceline.Embedding, *, sparse: bool) -> None:
         super().__init__()
-        self.table = nn.Embedding.from_pretrained(ours.window.rows.values_of(IDS).clone(), freeze=False, sparse=sparse)
+        self.table = nn.Embedding.from_pretrained(ours.window.rows.read(IDS)[0].clone(), freeze=False, sparse=sparse)
 
     def forward(self, places: Tensor) -> Tensor:
         return self.table(places)
@@ -67,7 +67,7 @@ def compare(make: Callable[[Any], optim.Optimizer], *, sparse: bool = True, **ho
     train(theirs, make(theirs.parameters()), **how)
     found = theirs.table.weight.detach()
     assert (found - before).abs().max() > 1e-3
-    torch.testing.assert_close(ours.window.rows.values_of(IDS), found, rtol=0, atol=1e-12)
+    torch.testing.assert_close(ours.window.rows.read(IDS)[0], found, rtol=0, atol=1e-12)
 
 
 SPARSE = {
@@ -116,7 +116,7 @@ def test_a_closure_and_two_optimizers_step_the_right_rows() -> None:
     theirs = Known(ours, sparse=True)
     train_twice(ours, IDS[:5])
     train_twice(theirs, torch.arange(5))
-    torch.testing.assert_close(ours.window.rows.values_of(IDS), theirs.table.weight.detach(), rtol=0, atol=1e-12)
+    torch.testing.assert_close(ours.window.rows.read(IDS)[0], theirs.table.weight.detach(), rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize("mode", ["sum", "mean", "max"])
@@ -124,7 +124,7 @@ def test_bags_and_padding_equal_torchs(mode: str) -> None:
     ours = paceline.EmbeddingBag(DIM, mode=mode, padding_idx=-1, dtype=torch.float64)
     known = torch.tensor([7, 8, 9, -1])
     theirs = nn.EmbeddingBag.from_pretrained(
-        ours.window.rows.values_of(known).clone(), freeze=False, mode=mode, padding_idx=3, sparse=mode != "max"
+        ours.window.rows.read(known)[0].clone(), freeze=False, mode=mode, padding_idx=3, sparse=mode != "max"
     )
     optimizers = [optim.SGD(one.parameters(), lr=0.5) for one in (ours, theirs)]
     places, offsets = torch.tensor([0, 3, 1, 2, 2, 3]), torch.tensor([0, 2, 2, 5])
@@ -135,7 +135,7 @@ def test_bags_and_padding_equal_torchs(mode: str) -> None:
             optimizer.zero_grad()
             loss.square().sum().backward()
             optimizer.step()
-    torch.testing.assert_close(ours.window.rows.values_of(known[:3]), theirs.weight.detach()[:3], rtol=0, atol=1e-12)
+    torch.testing.assert_close(ours.window.rows.read(known[:3])[0], theirs.weight.detach()[:3], rtol=0, atol=1e-12)
     assert len(ours.window.rows) == 3  # none for padding
 
 
@@ -161,13 +161,13 @@ def test_training_goes_on_from_a_saved_state() -> None:
     train(model, optimizer, 5)
     saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
     train(model, optimizer, 5)
-    expected = model.window.rows.values_of(IDS)
+    expected = model.window.rows.read(IDS)[0]
     for again, its in (make(), (model, optimizer)):
         weights, state = copy.deepcopy(saved)  # optimizers change what they have loaded
         again.load_state_dict(weights)
         its.load_state_dict(state)
         train(again, its, 5)
-        assert torch.equal(again.window.rows.values_of(IDS), expected)
+        assert torch.equal(again.window.rows.read(IDS)[0], expected)
 
 
 def test_equal_texts_have_equal_ids() -> None:
@@ -207,8 +207,8 @@ def test_rows_that_have_left_the_memory_are_read_again() -> None:
         for _ in range(3):
             train(table, optimizer, 2)
             if drops:
-                table.window.rows.table.drop_from_memory()
-        both.append(table.window.rows.values_of(IDS))
+                table.window.rows.store.drop_from_memory()
+        both.append(table.window.rows.read(IDS)[0])
     assert torch.equal(*both)
 
 

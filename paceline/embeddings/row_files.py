@@ -1,0 +1,100 @@
+"""Mapped files that grow, and the file of a table's records. The kernel keeps the pages in use in memory."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import tempfile
+import weakref
+from pathlib import Path
+
+import numpy as np
+
+from paceline.embeddings.table_spec import Array
+from paceline.errors import HostError
+from paceline.memory.disk_tensors import folder_on_disk
+from paceline.memory.segment import map_file
+
+PIECE_BYTES = 4 << 20  # how much of a table is in anonymous memory at once, if all rows are copied
+_LEAST_BYTES = 1 << 14
+_SPARE_BYTES = 1 << 28  # a file grows by a quarter, but reserves no more than this in advance
+_READ_AHEAD_BYTES = 1 << 17  # the kernel cuts a request to the device's read-ahead size, which is at least this
+
+
+class GrowingFile:
+    """A mapped file whose disk space is reserved before use, so a full disk raises HostError and not SIGBUS.
+
+    Without ``folder`` or ``name``, the file has no name and ends with this object. ``data``: its bytes."""
+
+    def __init__(self, folder: Path | None, name: str | None, size_bytes: int = 0) -> None:
+        self._folder = folder or Path(folder_on_disk())
+        self._path = folder / name if folder and name else None
+        try:
+            if self._path is None:
+                with tempfile.TemporaryFile(dir=self._folder) as file:
+                    self._descriptor = os.dup(file.fileno())
+            else:
+                self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
+        except OSError as error:
+            raise HostError(
+                f"a file for an Embedding's rows cannot be opened in {self._folder}: {error.strerror}",
+                fix="make sure that the folder is writable and has free space",
+            ) from None
+        weakref.finalize(self, os.close, self._descriptor)
+        self.data: Array = np.zeros(0, np.uint8)
+        self._map(max(os.fstat(self._descriptor).st_size, size_bytes, _LEAST_BYTES))
+
+    def reserve(self, size_bytes: int) -> None:
+        """Makes ``data`` at least this long. Earlier views of ``data`` stay valid."""
+        if size_bytes > len(self.data):
+            try:
+                self._map(size_bytes + min(size_bytes // 4, _SPARE_BYTES))
+            except HostError:
+                self._map(size_bytes)
+
+    def read_ahead(self, start: int, stop: int) -> None:
+        """Makes the kernel read the bytes ``[start, stop)`` from the disk, without waiting for them."""
+        for first in range(start, stop, _READ_AHEAD_BYTES):
+            os.posix_fadvise(self._descriptor, first, min(_READ_AHEAD_BYTES, stop - first), os.POSIX_FADV_WILLNEED)
+
+    def drop_from_memory(self) -> None:
+        self._memory.flush()
+        self._memory.madvise(mmap.MADV_DONTNEED)
+        os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
+    def _map(self, size_bytes: int) -> None:
+        before = os.fstat(self._descriptor).st_size
+        try:
+            self._memory = map_file(self._descriptor, size_bytes, self._folder)
+        except HostError:
+            os.ftruncate(self._descriptor, before)  # a failed reservation may have taken all free space
+            raise
+        self._memory.madvise(mmap.MADV_RANDOM)  # a row needs one page, not those around it
+        self.data = np.frombuffer(self._memory, np.uint8)
+
+
+class RecordFile(GrowingFile):
+    """A file of records with ``record_bytes`` each."""
+
+    def __init__(self, folder: Path | None, name: str | None, record_bytes: int) -> None:
+        super().__init__(folder, name)
+        self.record_bytes = record_bytes
+
+    @property
+    def records(self) -> Array:
+        """A view of all reserved records: uint8 [n, record_bytes]."""
+        count = len(self.data) // self.record_bytes
+        return self.data[: count * self.record_bytes].reshape(count, self.record_bytes)
+
+    def reserve_records(self, count: int) -> None:
+        self.reserve(count * self.record_bytes)
+
+    def between(self, start: int, stop: int) -> Array:
+        """Returns a view of the records ``[start, stop)``, which the caller is about to read."""
+        self.read_ahead(start * self.record_bytes, stop * self.record_bytes)
+        return self.records[start:stop]
+
+
+def piece_rows(record_bytes: int) -> int:
+    """Returns how many records are copied at once."""
+    return max(1, PIECE_BYTES // record_bytes)

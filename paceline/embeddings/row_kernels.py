@@ -1,0 +1,35 @@
+"""Steps records in place by the formulas of SGD, Adagrad, SparseAdam and RowAdagrad.
+
+Each operation rounds once, in the rows' dtype, so a row's result does not depend on the other rows of the step.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from paceline.embeddings.table_spec import Array
+
+SGD, ADAGRAD, SPARSE_ADAM, ROW_ADAGRAD = range(4)
+
+
+def apply(formula: int, rows: Array, gradient: Array, numbers: tuple[float, float, float, float]) -> None:
+    """``rows``: float32 or float64 [n, values and state], whose rows may lie apart. ``gradient``: [n, width],
+    contiguous. ``numbers``: the rate, eps, 1 - beta1 and 1 - beta2."""
+    width = gradient.shape[1]
+    rate, eps, first, second = (rows.dtype.type(number) for number in numbers)
+    values, state = rows[:, :width], rows[:, width:]
+    with np.errstate(all="ignore"):
+        if formula == SGD:
+            values -= rate * gradient
+        elif formula == SPARSE_ADAM:
+            means, squares = state[:, :width], state[:, width : 2 * width]
+            means += (gradient - means) * first
+            squares += (gradient * gradient - squares) * second
+            values -= rate * (means / (np.sqrt(squares) + eps))
+        else:
+            squares = gradient * gradient
+            if formula == ROW_ADAGRAD:  # cumsum adds from left to right
+                squares = np.cumsum(squares, axis=1)[:, -1:] / rows.dtype.type(width)
+            sums = state[:, : squares.shape[1]]
+            sums += squares
+            values -= rate * (gradient / (np.sqrt(sums) + eps))

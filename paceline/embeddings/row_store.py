@@ -1,0 +1,238 @@
+"""Reads, steps, saves and restores the rows of one table, or of one server's part of a table.
+
+A step works on copies of its records, and row_table.py commits them together with all other state. So a step is applied
+exactly once, even if the process is killed.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import numpy as np
+import torch
+from msgspec.structs import replace
+from torch import Tensor
+
+from paceline.embeddings import admission, row_passes
+from paceline.embeddings.row_gradient import RowGradient, mean_of
+from paceline.embeddings.row_records import (
+    COUNT,
+    HEADER_BYTES,
+    ID,
+    LAST_STEP,
+    VALUES,
+    TableHead,
+    counters_of,
+    decode_records,
+    describe_head,
+    live_records,
+    times,
+    words,
+)
+from paceline.embeddings.row_snapshot import RowSnapshot
+from paceline.embeddings.row_table import RowTable, check_fit
+from paceline.embeddings.row_updates import OPTIMIZERS, RowOptimizer, RowUpdate, check_optimizer
+from paceline.embeddings.table_spec import Array, TableSpec
+from paceline.errors import HostError
+from paceline.params.table import DTYPES
+
+__all__ = [
+    "RowStore",
+    "RowGradient",
+    "mean_of",
+    "RowOptimizer",
+    "OPTIMIZERS",
+    "check_optimizer",
+    "RowSnapshot",
+    "TableHead",
+    "decode_records",
+    "describe_head",
+]
+
+_SAMPLE = 512  # records that are read to estimate the share of expired ones
+_EXPIRED = 1 / 3  # share at which the live records are copied to a new file
+
+
+class RowStore:
+    """The rows of a table in mapped files. Not thread-safe. Ids are int64 [n] on the CPU.
+
+    With a ``folder``, a new store finishes or forgets the step in which the last one was killed. Without, the files
+    end with this object. Methods that write raise HostError if the disk is full, and can be repeated."""
+
+    def __init__(self, spec: TableSpec, folder: Path | None = None) -> None:
+        spec.check()
+        if folder is not None:
+            with suppress(OSError):  # opening the first file reports the error
+                folder.mkdir(parents=True, exist_ok=True)
+        self.table = RowTable(spec, folder)
+        self._update: RowUpdate | None = None
+        self._merged = b""  # the last head whose counters are in the sketch
+        self._sample_at = _SAMPLE  # the number of records at which the store next looks for expired ones
+
+    def __len__(self) -> int:
+        """Returns the number of records. Expired ones count until their space is freed."""
+        return self.table.head.rows
+
+    @property
+    def spec(self) -> TableSpec:
+        return self.table.head.spec
+
+    @property
+    def applied(self) -> int:
+        """The ``number`` of the last step, 0 at first. ``restore`` does not change it."""
+        return self.table.state.applied
+
+    @property
+    def steps(self) -> int:
+        """How many steps the table has ever taken, including those before a ``restore``."""
+        return self.table.head.steps
+
+    def read(self, ids: Tensor) -> tuple[Tensor, Tensor | None]:
+        """Returns the values [n, width]; ids without a live row get their initial values. If ``spec.admit`` > 1, also
+        returns bool [n], True for those ids. Never creates a row or counts an id."""
+        spec, wanted = self.spec, _array(ids)
+        places = self.table.locate(wanted)
+        is_missing = ~self._is_live(places)
+        values = torch.empty(len(wanted), spec.width, dtype=DTYPES[spec.dtype])
+        self.table.gather(places, HEADER_BYTES, values.view(torch.uint8).numpy())
+        if len(missing := np.flatnonzero(is_missing)):
+            values.index_copy_(0, torch.from_numpy(missing), row_passes.initial_values(spec, wanted[missing]))
+        return values, torch.from_numpy(is_missing) if spec.admit > 1 else None
+
+    def changed(self, ids: Tensor, since: int) -> Tensor:
+        """Returns bool [n]: True where ``read`` may answer otherwise than it did when ``steps`` was ``since``."""
+        state = self.table.state
+        if since == self.steps or not state.restored_at <= since < self.steps:
+            return torch.full((len(ids),), since != self.steps)
+        places = self.table.locate(_array(ids))
+        headers = self._headers(places)
+        then = replace(state.head, steps=since, time_s=0.0)  # the time of that step is not known
+        found = (words(headers)[:, LAST_STEP] > since) | (then.is_live(headers) & ~state.head.is_live(headers))
+        return torch.from_numpy(np.where(places < 0, since < state.dropped_at, found))
+
+    def step(self, number: int, gradient: RowGradient, optimizer: RowOptimizer) -> None:
+        """Applies the gradient, counts the used ids and creates rows, all or nothing. Does nothing if ``number`` is not
+        above ``applied``. The gradient of an id that is not admitted by the end of this step is dropped."""
+        if number <= self.applied:
+            return
+        table, values = self.table, gradient.values.detach().to(DTYPES[self.spec.dtype]).contiguous()
+        assert values.shape == (len(gradient.ids), self.spec.width), "a gradient has one row for each id"
+        ids, counts = _stepped_first(gradient)
+        update = self._prepare(optimizer)
+        self._free_expired()
+        head, places = table.head, table.locate(ids)
+        is_new, counters = ~self._is_live(places), None
+        if head.spec.admit > 1:
+            before, counters = admission.count(table.sketch, ids[is_new], counts[is_new])
+            counts, has_row = counts.copy(), ~is_new
+            counts[is_new] += np.minimum(before, head.spec.admit - 1)
+            has_row |= counts >= head.spec.admit
+            if not has_row[: len(values)].all():
+                values = values[torch.from_numpy(has_row[: len(values)])]
+            ids, counts, places, is_new = ids[has_row], counts[has_row], places[has_row], is_new[has_row]
+        records = table.gather(places, 0, table.stage(len(ids)))
+        if len(new := np.flatnonzero(is_new)):
+            row_passes.scatter(records, new, self.new_records(ids[new]))
+        scalars = update.apply(head, records[: len(values)], values)
+        head = replace(head, steps=head.steps + 1, time_s=max(time.time(), head.time_s), scalars=scalars)
+        words(records)[:, COUNT] += counts
+        words(records)[:, LAST_STEP] = head.steps
+        times(records)[:] = head.time_s
+        table.commit(replace(table.state, head=head, applied=number), places, counters)
+
+    def snapshot(self) -> RowSnapshot:
+        """Returns the table as it is now, without copying rows. Steps may continue while the snapshot is read."""
+        return self.table.snapshot()
+
+    def restore(self, head: bytes, records: Array) -> None:
+        """Adds or overwrites the live ones of a snapshot's records, and takes seed, columns, steps, scalar state and
+        admission counts from its head. Of several heads, the one with the most steps wins. Can be repeated, also after
+        a kill. Raises ConfigError if the input is damaged or has another width or dtype."""
+        saved, table = describe_head(head), self.table
+        check_fit(self.spec, saved.spec)
+        records = live_records(saved, records)
+        if self.spec.admit > 1 and head != self._merged:
+            admission.merge(table.sketch, counters_of(head))
+            self._merged = head
+        new = replace(saved, spec=replace(self.spec, seed=saved.spec.seed))
+        if table.state.restored_at == self.steps:  # no step was taken since another head
+            new = replace(table.head if self.steps > saved.steps else new, time_s=max(new.time_s, table.head.time_s))
+        table.set_head(new, restored_at=new.steps)
+        records = new.layout.converted(live_records(replace(new, layout=saved.layout), records), saved.layout)
+        ids = words(records)[:, ID]
+        if (np.diff(np.sort(ids)) == 0).any():  # the last record of an id wins
+            records = records[np.sort(len(ids) - 1 - np.unique(ids[::-1], return_index=True)[1])]
+        self.put(records)
+
+    def put(self, records: Array) -> None:
+        """Adds or overwrites records in the table's layout, all or nothing. Their ids must be unique."""
+        places = self.table.locate(words(records)[:, ID].copy())
+        self.table.stage(len(records))[:] = records
+        self.table.commit(self.table.state, places)
+
+    def new_records(self, ids: Array) -> Array:
+        """Returns the records of untrained rows."""
+        layout = self.table.head.layout
+        records = layout.blank().repeat(len(ids), axis=0)
+        words(records)[:, ID] = ids
+        layout.columns(records)[VALUES].copy_(row_passes.initial_values(self.spec, ids))
+        return records
+
+    def live_places(self, ids: Array) -> Array:
+        """Returns the place of each id's record, -1 if it has none or if the record has expired."""
+        places = self.table.locate(ids)
+        return np.where(self._is_live(places), places, -1)
+
+    def drop_from_memory(self) -> None:
+        """Writes all rows to the disk and frees their memory. If memory is short, the kernel does that itself."""
+        self.table.drop_from_memory()
+
+    def _headers(self, places: Array) -> Array:
+        return self.table.gather(places, 0, np.zeros((len(places), HEADER_BYTES), np.uint8))
+
+    def _is_live(self, places: Array) -> Array:
+        exists: Array = places >= 0
+        return exists & self.table.head.is_live(self._headers(places)) if self.spec.expires else exists
+
+    def _prepare(self, optimizer: RowOptimizer) -> RowUpdate:
+        """Gives the records the columns of state that this optimizer needs."""
+        if self._update is None or self._update.kind is not optimizer.kind:
+            self._update = RowUpdate(optimizer.kind)
+        old = self.table.head
+        head = self._update.prepare(optimizer.group, old)
+        if head != old:
+            self.table.set_head(head)
+        return self._update
+
+    def _free_expired(self) -> None:
+        """Removes the expired records if they are many. Samples them whenever the table has grown by an eighth."""
+        if not self.spec.expires or len(self) < self._sample_at:
+            return
+        sample = np.random.default_rng(self.steps).integers(len(self), size=_SAMPLE)
+        if 1 - self._is_live(sample).mean() >= _EXPIRED:
+            with suppress(HostError):  # the step itself may still have room
+                self.table.drop_expired()
+        self._sample_at = max(_SAMPLE, len(self) * 9 // 8)
+
+
+def _array(ids: Tensor) -> Array:
+    assert ids.dtype == torch.int64, "ids and counts are int64"
+    assert ids.dim() == 1, "ids and counts are vectors"
+    return ids.contiguous().numpy()
+
+
+def _stepped_first(gradient: RowGradient) -> tuple[Array, Array]:
+    """Returns the used ids and their counts, beginning with ``gradient.ids`` in their order."""
+    ids, used, counts = _array(gradient.ids), _array(gradient.used), _array(gradient.counts)
+    assert len(used) == len(counts), "each used id has a count"
+    if np.array_equal(ids, used):
+        return used, counts
+    order = np.argsort(used, kind="stable")
+    stepped = order[np.searchsorted(used[order], ids)]
+    assert np.array_equal(used[stepped], ids), "each id with a gradient is among the used ids"
+    is_other = np.ones(len(used), bool)
+    is_other[stepped] = False
+    order = np.concatenate([stepped, np.flatnonzero(is_other)])
+    return used[order], counts[order]

@@ -1,0 +1,173 @@
+"""Applies an optimizer's step to copies of records: by a formula of row_kernels.py, or by torch's own optimizer.
+
+A row gets the same bits whichever other rows are in the step. So the result does not depend on the number of servers.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+from typing import Any, NamedTuple
+
+import torch
+from msgspec.structs import replace
+from torch import Tensor, optim
+
+from paceline.embeddings import row_kernels
+from paceline.embeddings.row_adagrad import RowAdagrad
+from paceline.embeddings.row_records import HEADER_BYTES, VALUES, StateColumn, TableHead
+from paceline.embeddings.table_spec import Array
+from paceline.errors import ConfigError
+
+# These treat all values alike, or all rows, and their state begins with one number.
+OPTIMIZERS: tuple[type[optim.Optimizer], ...] = (
+    optim.SGD,
+    optim.Adagrad,
+    optim.SparseAdam,
+    optim.Adam,
+    optim.AdamW,
+    optim.RMSprop,
+    optim.Adadelta,
+    optim.Adamax,
+    optim.NAdam,
+    optim.RAdam,
+    RowAdagrad,
+)
+# torch's vector loops may round otherwise than the scalar loops that finish a tensor or a thread's part of it. So torch
+# gets pieces that one thread steps, padded to whole vectors.
+_PIECE, _VECTOR = 32_768, 128
+_PLAIN = {"foreach": False, "fused": None, "capturable": False, "differentiable": False}
+
+
+class RowOptimizer(NamedTuple):
+    """``kind``: one of ``OPTIMIZERS``. ``group``: the hyper-parameters of a parameter group, without "params"."""
+
+    kind: type[optim.Optimizer]
+    group: dict[str, Any]
+
+
+def check_optimizer(kind: type) -> None:
+    """Raises ConfigError if this optimizer class cannot step the rows of an Embedding."""
+    if kind not in OPTIMIZERS:
+        names = ", ".join(one.__name__ for one in OPTIMIZERS)
+        raise ConfigError(
+            f"{kind.__name__} cannot step a paceline.Embedding, which works with {names}",
+            fix="give the Embedding's parameters to an optimizer of their own",
+        )
+
+
+class RowUpdate:
+    """Steps records for one optimizer class, with the hyper-parameters of the last ``prepare``."""
+
+    def __init__(self, kind: type[optim.Optimizer]) -> None:
+        check_optimizer(kind)
+        self.kind = kind
+        parameters = inspect.signature(kind.__init__).parameters.values()
+        self._defaults = {one.name: one.default for one in parameters if one.default is not one.empty}
+        self._group: dict[str, Any] = {}
+        self._torch: Any = None  # made when first needed: that imports torch's compiler, which takes seconds
+        self._probed: dict[Any, dict[str, Tensor]] = {}
+
+    def prepare(self, group: dict[str, Any], head: TableHead) -> TableHead:
+        """Sets the hyper-parameters. Returns the head with the columns of state that the step needs."""
+        self._group = self._defaults | {name: _plain(value) for name, value in group.items()} | _PLAIN
+        layout, start = head.layout, float(self._group.get("initial_accumulator_value", 0.0))
+        wanted = {name: StateColumn(name, width, start) for name, width in self._state_widths(layout.width).items()}
+        present, name = {column.name: column for column in layout.state}, self.kind.__name__
+        fits = {key: one.width for key, one in wanted.items()} == {key: one.width for key, one in present.items()}
+        if fits or layout.optimizer == name:  # a column stays if, for example, momentum is 0 for some steps
+            return replace(head, layout=replace(layout, state=tuple((present | wanted).values()), optimizer=name))
+        return replace(head, layout=replace(layout, state=tuple(wanted.values()), optimizer=name), scalars={})
+
+    def apply(self, head: TableHead, records: Array, gradient: Tensor) -> dict[str, float]:
+        """Steps ``records`` in place, with one row of ``gradient`` each. Returns the new scalar state."""
+        layout, group, formula = head.layout, self._group, self._formula()
+        if formula is None:
+            return self._apply_torch(head, records, gradient)
+        step = head.scalars.get("step", 0.0) + 1
+        rate, (beta1, beta2) = group["lr"] * (-1 if group.get("maximize") else 1), group.get("betas", (0.0, 0.0))
+        if formula == row_kernels.ADAGRAD:
+            rate /= 1 + (step - 1) * group["lr_decay"]
+        elif formula == row_kernels.SPARSE_ADAM:
+            rate = group["lr"] * math.sqrt(1 - beta2**step) / (1 - beta1**step)
+            gradient = -gradient if group["maximize"] else gradient
+        numbers = rate, group.get("eps", 0.0), 1 - beta1, 1 - beta2
+        names = [VALUES, *self._state_widths(layout.width)]
+        if gradient.itemsize >= 4 and names == [*layout.widths][: len(names)]:
+            row_kernels.apply(formula, records[:, HEADER_BYTES:].view(layout.dtype), gradient.numpy(), numbers)
+        else:  # 16-bit rows are stepped in float32
+            columns, wide = layout.columns(records), torch.promote_types(gradient.dtype, torch.float32)
+            rows = torch.cat([columns[name] for name in names], 1).to(wide)
+            row_kernels.apply(formula, rows.numpy(), gradient.to(wide).numpy(), numbers)
+            for name, part in zip(names, rows.split([layout.widths[name] for name in names], 1), strict=True):
+                columns[name].copy_(part)
+        return head.scalars if self.kind in (optim.SGD, RowAdagrad) else {"step": step}
+
+    def _formula(self) -> int | None:
+        if self._group.get("weight_decay") or self._group.get("momentum"):
+            return None
+        formulas: dict[type, int] = {
+            optim.SGD: row_kernels.SGD,
+            optim.Adagrad: row_kernels.ADAGRAD,
+            optim.SparseAdam: row_kernels.SPARSE_ADAM,
+            RowAdagrad: row_kernels.ROW_ADAGRAD,
+        }
+        return formulas.get(self.kind)
+
+    def _state_widths(self, width: int) -> dict[str, int]:
+        formula = self._formula()
+        if formula is None:
+            return {name: width for name, value in self._probe().items() if value.dim()}
+        if formula == row_kernels.SPARSE_ADAM:
+            return {"exp_avg": width, "exp_avg_sq": width}
+        return {} if formula == row_kernels.SGD else {"sum": 1 if formula == row_kernels.ROW_ADAGRAD else width}
+
+    def _probe(self) -> dict[str, Tensor]:
+        """Returns the state that torch's optimizer has after a step with these options."""
+        key = tuple(bool(self._group.get(name)) for name in ("momentum", "amsgrad", "centered"))
+        if key not in self._probed:
+            weight = torch.zeros(1)
+            self._torch = self.kind([weight], lr=1.0)  # type: ignore[call-arg]
+            self._probed[key] = self._step_torch(weight, torch.zeros(1), self._torch.state[weight], self._group)
+        return self._probed[key]
+
+    def _apply_torch(self, head: TableHead, records: Array, gradient: Tensor) -> dict[str, float]:
+        probed, columns, size, group = self._probe(), head.layout.columns(records), gradient.numel(), self._group
+        if self.kind is optim.SGD and "step" not in head.scalars:  # torch's first momentum is the gradient itself
+            group = group | {"dampening": 0.0}
+        flat = {name: _padded(columns[name]) for name in columns if name == VALUES or name in probed}
+        gradient, scalars = _padded(gradient), [name for name, value in probed.items() if not value.dim()]
+        before = {name: head.scalars.get(name, 1.0 if name == "mu_product" else 0.0) for name in scalars}
+        for start in range(0, len(gradient), _PIECE):
+            state = {name: values[start : start + _PIECE] for name, values in flat.items()}
+            state |= {name: torch.tensor(value, dtype=probed[name].dtype) for name, value in before.items()}
+            self._step_torch(state.pop(VALUES), gradient[start : start + _PIECE], state, group)
+        for name, values in flat.items():
+            columns[name].copy_(values[:size].view(columns[name].shape))
+        if self.kind is optim.SGD:
+            return {"step": head.scalars.get("step", 0.0) + 1} if group["momentum"] else head.scalars
+        return {name: float(state[name]) for name in scalars}
+
+    def _step_torch(
+        self, weight: Tensor, gradient: Tensor, state: dict[str, Tensor], group: dict[str, Any]
+    ) -> dict[str, Tensor]:
+        weight.grad = gradient
+        self._torch.param_groups = [self._torch.defaults | group | {"params": [weight]}]
+        self._torch.state[weight] = state
+        with torch.no_grad():
+            inspect.unwrap(self.kind.step)(self._torch)  # without the hooks that are meant for the script's optimizers
+        del self._torch.state[weight]
+        return state
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, tuple | list):
+        return tuple(map(_plain, value))
+    return value.item() if isinstance(value, Tensor) else value
+
+
+def _padded(values: Tensor) -> Tensor:
+    flat = values.new_empty((values.numel() // _VECTOR + 1) * _VECTOR)
+    flat[: values.numel()].view(values.shape).copy_(values)
+    flat[values.numel() :] = 1
+    return flat
