@@ -34,8 +34,8 @@ def raise_counters(sketch: Array, changes: Array) -> None:
 
 
 def encode(sketch: Array) -> bytes:
-    """Returns the non-zero counters as changes of 4 bytes each, or the whole sketch if that is not longer."""
-    if 4 * np.count_nonzero(sketch) >= len(sketch):
+    """Returns the non-zero counters as changes of 4 bytes each, or the whole sketch if they are many."""
+    if 16 * np.count_nonzero(sketch) >= len(sketch):  # listing a million counters takes longer than copying all
         return sketch.tobytes()
     places = np.flatnonzero(sketch != 0)
     encoded: bytes = ((places << 8) | sketch[places]).astype("<u4").tobytes()

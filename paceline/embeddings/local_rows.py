@@ -12,11 +12,14 @@ from msgspec.structs import replace
 from torch import Tensor, optim
 
 from paceline.embeddings import admission
+from paceline.embeddings.row_adagrad import RowAdagrad
 from paceline.embeddings.row_files import piece_rows
 from paceline.embeddings.row_records import COUNT, ID, LAST_STEP, VALUES, StateColumn, times, words
 from paceline.embeddings.row_store import RowGradient, RowOptimizer, RowSnapshot, RowStore
 from paceline.embeddings.table_spec import Array, TableSpec
 from paceline.errors import ConfigError
+
+BY_ROW = ("ids", VALUES, "count", "last_step", "last_time")  # entries of a state_dict with a value for each row
 
 
 class LocalRows:
@@ -77,7 +80,7 @@ class LocalRows:
             group = next(one for one in optimizer.param_groups if any(weight is its for its in one["params"]))
             self._take_state(type(optimizer), given, scalars, float(group.get("initial_accumulator_value", 0.0)))
         elif state:
-            self._drop_state()
+            self.drop_state()
         optimizer.state.pop(weight, None)
 
     def _change_optimizer(self, optimizer: optim.Optimizer) -> None:
@@ -87,12 +90,13 @@ class LocalRows:
                 fix="give the Embedding's parameters to one optimizer",
             )
         if self._optimizer is not None:
-            self._drop_state()
+            self.drop_state()
             if (before := self._optimizer()) is not None:
                 self._before.add(before)
         self._optimizer = weakref.ref(optimizer)
 
-    def _drop_state(self) -> None:
+    def drop_state(self) -> None:
+        """Removes the optimizer's state from all rows."""
         head = self.store.table.head
         self.store.table.set_head(replace(head, layout=replace(head.layout, state=(), optimizer=""), scalars={}))
 
@@ -105,6 +109,12 @@ class LocalRows:
                 f"the optimizer has loaded state of {max(lengths):,} rows, and the Embedding has {live:,}",
                 why="the model and its optimizer were saved at different moments, or only one of them was loaded",
                 fix="load both: model.load_state_dict(...), then optimizer.load_state_dict(...)",
+            )
+        width = 1 if kind is RowAdagrad else self.spec.width
+        if wrong := {values.shape[1] for values in given.values()} - {width}:
+            raise ConfigError(
+                f"the optimizer has loaded state with {max(wrong)} values a row; {kind.__name__} needs {width}",
+                fix="load the state that the same optimizer class has saved for this Embedding",
             )
         state = tuple(StateColumn(name, values.shape[1], start) for name, values in given.items())
         layout = replace(table.head.layout, state=state, optimizer=kind.__name__)
@@ -148,15 +158,6 @@ class LocalRows:
             head.layout.columns(records)[VALUES].copy_(some[VALUES])
             rows.store.put(records)
         return rows
-
-
-BY_ROW = (
-    "ids",
-    VALUES,
-    "count",
-    "last_step",
-    "last_time",
-)  # entries of a module's state_dict with a value for each row
 
 
 def _pieces(snapshot: RowSnapshot) -> Iterator[Array]:

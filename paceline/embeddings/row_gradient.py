@@ -26,7 +26,8 @@ def mean_of(gradients: Sequence[RowGradient], shares: Sequence[float]) -> RowGra
         return gradients[0] if shares[0] == 1 else gradients[0]._replace(values=gradients[0].values * shares[0])
     ids, places = torch.unique(torch.cat([one.ids for one in gradients]), return_inverse=True)
     dtype = gradients[0].values.dtype
-    values = torch.zeros(len(ids), gradients[0].values.shape[1], dtype=torch.promote_types(dtype, torch.float32))
+    shape = len(ids), gradients[0].values.shape[1]
+    values = torch.full(shape, -0.0, dtype=torch.promote_types(dtype, torch.float32))  # -0.0 + x has the bits of x
     for one, share, own in zip(gradients, shares, places.split([len(one.ids) for one in gradients]), strict=True):
         # not index_add_ with alpha, whose fused multiply-add depends on a value's position
         values.index_copy_(0, own, values.index_select(0, own).add_(one.values.to(values.dtype) * share))

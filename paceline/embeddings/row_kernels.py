@@ -1,4 +1,5 @@
-"""Steps records in place by the formulas of SGD, Adagrad, SparseAdam and RowAdagrad.
+"""Steps records in place by the formulas of SGD, Adagrad, SparseAdam and RowAdagrad: in C (row_kernels.c), or in
+numpy if that file was not compiled.
 
 Each operation rounds once, in the rows' dtype, so a row's result does not depend on the other rows of the step.
 """
@@ -7,6 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from paceline.embeddings import row_passes
 from paceline.embeddings.table_spec import Array
 
 SGD, ADAGRAD, SPARSE_ADAM, ROW_ADAGRAD = range(4)
@@ -15,7 +17,11 @@ SGD, ADAGRAD, SPARSE_ADAM, ROW_ADAGRAD = range(4)
 def apply(formula: int, rows: Array, gradient: Array, numbers: tuple[float, float, float, float]) -> None:
     """``rows``: float32 or float64 [n, values and state], whose rows may lie apart. ``gradient``: [n, width],
     contiguous. ``numbers``: the rate, eps, 1 - beta1 and 1 - beta2."""
-    width = gradient.shape[1]
+    count, width = gradient.shape
+    if (native := row_passes.native) is not None:
+        step = native.paceline_step_float32 if rows.itemsize == 4 else native.paceline_step_float64
+        step(formula, rows.ctypes.data, rows.strides[0], gradient.ctypes.data, count, width, *numbers)
+        return
     rate, eps, first, second = (rows.dtype.type(number) for number in numbers)
     values, state = rows[:, :width], rows[:, width:]
     with np.errstate(all="ignore"):

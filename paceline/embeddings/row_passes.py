@@ -29,6 +29,8 @@ def _load() -> ctypes.CDLL | None:
         library.paceline_insert.argtypes = [at, number, at, number, number]
         library.paceline_gather.argtypes = library.paceline_scatter.argtypes = [at, number, at, number, number, at]
         library.paceline_initial.argtypes = [at, number, number, ctypes.c_uint64, at]
+        library.paceline_step_float32.argtypes = [number, at, number, at, number, number, *[ctypes.c_float] * 4]
+        library.paceline_step_float64.argtypes = [number, at, number, at, number, number, *[ctypes.c_double] * 4]
     except (OSError, AttributeError):  # not compiled, or compiled from older sources
         return None
     return library

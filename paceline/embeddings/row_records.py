@@ -132,6 +132,11 @@ def describe_head(head: bytes) -> TableHead:
     return _split(head)[0]
 
 
+def fingerprint(head: bytes) -> bytes:
+    """Returns the start of a valid head: all but the counters, and their checksum."""
+    return bytes(head[: _PREFIX.size + _PREFIX.unpack_from(head)[0]])
+
+
 def counters_of(head: bytes) -> memoryview:
     """Returns the encoded counters of the admission sketch. Raises ConfigError if they are damaged."""
     _, counters, checksum = _split(head)

@@ -27,6 +27,7 @@ from paceline.embeddings.row_records import (
     counters_of,
     decode_records,
     describe_head,
+    fingerprint,
     live_records,
     times,
     words,
@@ -68,7 +69,7 @@ class RowStore:
                 folder.mkdir(parents=True, exist_ok=True)
         self.table = RowTable(spec, folder)
         self._update: RowUpdate | None = None
-        self._merged = b""  # the last head whose counters are in the sketch
+        self._merged: set[bytes] = set()  # fingerprints of the heads whose counters are in the sketch
         self._sample_at = _SAMPLE  # the number of records at which the store next looks for expired ones
 
     def __len__(self) -> int:
@@ -153,9 +154,9 @@ class RowStore:
         saved, table = describe_head(head), self.table
         check_fit(self.spec, saved.spec)
         records = live_records(saved, records)
-        if self.spec.admit > 1 and head != self._merged:
+        if self.spec.admit > 1 and fingerprint(head) not in self._merged:
             admission.merge(table.sketch, counters_of(head))
-            self._merged = head
+            self._merged.add(fingerprint(head))
         new = replace(saved, spec=replace(self.spec, seed=saved.spec.seed))
         if table.state.restored_at == self.steps:  # no step was taken since another head
             new = replace(table.head if self.steps > saved.steps else new, time_s=max(new.time_s, table.head.time_s))

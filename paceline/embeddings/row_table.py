@@ -62,14 +62,13 @@ class RowTable:
         self._snapshots: weakref.WeakSet[RowSnapshot] = weakref.WeakSet()
         self._commit = GrowingFile(folder, "commit", 3 * _SLOT_BYTES)
         self.state = self._load(spec)
+        self._check_files()
         self._remove_unused()
         self._file = RecordFile(folder, f"records.{self.state.records_file}", self.head.layout.size_bytes)
         self._index = self._open_index(self.state.index_file, self.state.entries)
         self._redo = GrowingFile(folder, "redo")
         has_sketch = spec.admit > 1 or self.state.redo[1]
         self.sketch = GrowingFile(folder, "sketch", admission.COUNTERS).data if has_sketch else np.zeros(0, np.uint8)
-        if len(self._file.records) < self.state.head.rows:
-            raise damaged(f"the file of records in {folder} is too short")
         if self._commit.data[0] & _IS_COPYING:
             self._copy_redo()
 
@@ -198,6 +197,18 @@ class RowTable:
         file = GrowingFile(self._folder, f"index.{number}", 8 * entries)
         file.read_ahead(0, 8 * entries)
         return file.data[: 8 * entries].view(np.uint64)
+
+    def _check_files(self) -> None:
+        """Raises ConfigError if a file that the state names is missing or cut off."""
+        if self._folder is None or not self.head.rows:
+            return
+        sizes = {
+            f"records.{self.state.records_file}": self.head.rows * self.head.layout.size_bytes,
+            f"index.{self.state.index_file}": 8 * self.state.entries,
+        }
+        for name, size_bytes in sizes.items():
+            if not (path := self._folder / name).exists() or path.stat().st_size < size_bytes:
+                raise damaged(f"{path} is missing or shorter than {size_bytes:,} bytes")
 
     def _remove_unused(self) -> None:
         if self._folder is not None:

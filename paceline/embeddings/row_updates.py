@@ -104,7 +104,7 @@ class RowUpdate:
         return head.scalars if self.kind in (optim.SGD, RowAdagrad) else {"step": step}
 
     def _formula(self) -> int | None:
-        if self._group.get("weight_decay") or self._group.get("momentum"):
+        if self.kind in (optim.SGD, optim.Adagrad) and (self._group["weight_decay"] or self._group.get("momentum")):
             return None
         formulas: dict[type, int] = {
             optim.SGD: row_kernels.SGD,

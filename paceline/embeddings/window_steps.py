@@ -70,6 +70,7 @@ class Window:
 
     def stepped(self) -> None:
         """Forgets the occurrences, which a step has counted. The gradient stays until ``zero_grad``, as in torch."""
+        self._version = -1  # ``grad.data.zero_()`` does not change the version
         self._used, self._counts = self.ids, torch.zeros_like(self.ids)
 
 
@@ -85,6 +86,7 @@ def save_rows_with(optimizer: optim.Optimizer) -> None:
     if optimizer not in _seen:
         _seen.add(optimizer)
         optimizer.register_state_dict_post_hook(_add_state)
+        optimizer.register_load_state_dict_post_hook(_drop_replaced_state)
 
 
 def _before(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> Any:
@@ -128,6 +130,14 @@ def _after(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> None:
         assert isinstance(window.rows, LocalRows)
         window.rows.step(gradient, RowOptimizer(type(optimizer), options))
         window.stepped()
+
+
+def _drop_replaced_state(optimizer: optim.Optimizer) -> None:
+    """Drops the rows' state if the optimizer has loaded a state_dict that has none, as from before its first step."""
+    for _, weight, window in windows(optimizer):
+        rows = window.rows
+        if isinstance(rows, LocalRows) and rows.has_state_of(optimizer) and not optimizer.state.get(weight):
+            rows.drop_state()
 
 
 def _add_state(optimizer: optim.Optimizer, saved: dict[str, Any]) -> None:
