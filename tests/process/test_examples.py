@@ -134,6 +134,17 @@ def test_ratings_are_read_with_and_without_a_header(runner: Runner) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("options", [(), ("--vocabulary",)], ids=["ids", "vocabulary"])
+@pytest.mark.parametrize("start", [(), ("-m", "paceline", "run", "--workers", "2")], ids=["alone", "two_workers"])
+def test_lectures_are_rated_better_than_by_their_lecturers_means(
+    runner: Runner, start: tuple[str, ...], options: tuple[str, ...]
+) -> None:
+    ended = runner.python(*start, str(EXAMPLES / "lectures.py"), "--epochs", "2", *options)
+    baseline, network = said(ended, r"RMSE (\S+)")
+    assert network < baseline - 0.02
+
+
+@pytest.mark.long
 def test_a_model_beyond_the_limit_of_a_process_is_trained_by_four(runner: Runner) -> None:
     alone = runner.python(str(EXAMPLES / "large.py"), "--steps", "2")
     assert alone.code != 0
