@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from paceline.embeddings.embedding_modules import Embedding as Embedding
     from paceline.embeddings.embedding_modules import EmbeddingBag as EmbeddingBag
     from paceline.embeddings.row_adagrad import RowAdagrad as RowAdagrad
+    from paceline.embeddings.serving import export_model as export_model
+    from paceline.embeddings.serving import open_model as open_model
     from paceline.embeddings.text_ids import ids as ids
     from paceline.errors import PacelineError as PacelineError
     from paceline.paces import Async as Async
@@ -51,10 +53,12 @@ _MODULES = {
     "Sync": "paces",
     "Table": "columns.tables.loaded_table",
     "Trainer": "run.trainer",
+    "export_model": "embeddings.serving",
     "fit": "run.trainer",
     "ids": "embeddings.text_ids",
     "init": "run.roles",
     "launch": "run.launch",
+    "open_model": "embeddings.serving",
     "read_table": "columns.tables.table_files",
 }
 __all__ = ["__version__", *_MODULES]

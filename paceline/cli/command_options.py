@@ -60,6 +60,7 @@ FLOWER = {
     "--rounds N": "number of rounds; each averages the clients' weights [default: 3]",
     "--output DIR": "folder to create for the Flower app [default: SCRIPT-flower]",
 }
+ROWS = {"--output FILE": "export to this safetensors file: TABLE, or else the whole model"}
 ARGS = {"ARGS": "arguments for the script"}
 SCRIPT = {"SCRIPT": "a Python script that calls paceline.init()", **ARGS}
 RUN = {"RUN": "folder or name of a run, or part of its name [default: the newest]"}

@@ -1,0 +1,57 @@
+"""The hash index of an exported table, which finds an id's row without reading the other rows.
+
+The index has 2n + 1 entries for n rows: a row's number plus 1, or 0 if the entry is free. A search begins at
+``splitmix64(id + salt) % entries`` and takes the following entries until it finds the id or a free entry. It differs
+from the index of a table in training, because it comes from a file that may be damaged, and has 8 bytes a row.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from paceline.embeddings.table_spec import Array, mixed
+from paceline.engine.checkpoint.safetensors import Unusable
+
+# In an index that is half full, a search is this long with a probability below 1e-80. The salt is random, so that
+# nobody can choose ids that make it longer.
+_MOST_PROBES = 1024
+
+
+def index_layout(rows: int) -> tuple[str, int]:
+    """Returns the dtype and the number of entries of the index for this number of rows."""
+    return "int32" if rows < 2**31 else "int64", 2 * rows + 1
+
+
+def add_to_index(index: Array, salt: int, ids: Array, first_row: int) -> None:
+    """Enters int64 ids whose rows have the numbers from ``first_row`` on."""
+    entries, at = np.arange(first_row + 1, first_row + 1 + len(ids)), _first_entries(index, salt, ids)
+    for _ in range(_MOST_PROBES):
+        is_free = index[at] == 0
+        index[at[is_free]] = entries[is_free]  # one of the ids that want the same entry gets it
+        is_left = index[at] != entries
+        entries, at = entries[is_left], (at[is_left] + 1) % len(index)
+        if not len(at):
+            return
+    raise AssertionError("a table has the same id many times")
+
+
+def search_index(index: Array, salt: int, known: Array, ids: Array) -> Array:
+    """Returns the place of each id in ``known``, or -1. Raises Unusable if it finds that the index is damaged."""
+    rows, left, at = np.full(len(ids), -1), np.arange(len(ids)), _first_entries(index, salt, ids)
+    for _ in range(min(_MOST_PROBES, len(index))):
+        entries = index[at]
+        is_used = entries != 0
+        left, at, entries = left[is_used], at[is_used], entries[is_used]
+        if not len(left):
+            return rows
+        if entries.min() < 0 or entries.max() > len(known):
+            raise Unusable("its index names a row that does not exist")
+        is_hit = known[entries - 1] == ids[left]
+        rows[left[is_hit]] = entries[is_hit] - 1
+        left, at = left[~is_hit], (at[~is_hit] + 1) % len(index)
+    raise Unusable("its index has too few free entries")
+
+
+def _first_entries(index: Array, salt: int, ids: Array) -> Array:
+    entries: Array = mixed(ids.view(np.uint64) + np.uint64(salt)) % np.uint64(len(index))
+    return entries.view(np.int64)

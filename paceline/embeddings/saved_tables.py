@@ -1,0 +1,103 @@
+"""Reads the tables in a run's checkpoint, for ``paceline rows``.
+
+Table number T of server S is the file ``rows-T-S.safetensors``, with the tensors ``head`` and ``records``. The document
+``rows`` has the names of the tables' parameters and the number of servers.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from paceline.embeddings.export_file import LookupOptions, write_export
+from paceline.embeddings.mapped_rows import array_of
+from paceline.embeddings.row_files import piece_rows
+from paceline.embeddings.row_records import COUNT, LAST_STEP, damaged, describe_head, live_records, times, words
+from paceline.embeddings.table_spec import Array
+from paceline.engine.checkpoint.checkpoints import Loaded
+from paceline.engine.checkpoint.safetensors import Tensor
+
+_OPTIMIZER = re.compile(r"^optimizer[1-9][0-9]*\.")  # precedes the parameters of all optimizers but the first
+
+
+@dataclass(frozen=True)
+class TableFigures:
+    """Describes the rows that have not expired. ``size_bytes``: with the optimizer's state. ``oldest_steps``,
+    ``newest_steps``: the most and the fewest steps since a row's last use; ``oldest_s``: the most seconds before the
+    table's last step. These three are None for a table without rows."""
+
+    table: str
+    rows: int
+    width: int
+    dtype: str
+    size_bytes: int
+    occurrences: int
+    oldest_steps: int | None
+    newest_steps: int | None
+    oldest_s: float | None
+
+
+class _RowsDocument(msgspec.Struct, frozen=True):
+    tables: list[str]
+    servers: Annotated[int, msgspec.Meta(ge=1)]
+
+
+class SavedTables:
+    """``names``: the tables' names in the model, such as "users". Raises ConfigError for a damaged checkpoint."""
+
+    def __init__(self, loaded: Loaded) -> None:
+        try:
+            document = msgspec.convert(loaded.documents.get("rows", {"tables": [], "servers": 1}), _RowsDocument)
+        except msgspec.ValidationError as error:
+            raise damaged(f"rows.json cannot be decoded: {error}") from None
+        self._tensors, self._servers = loaded.tensors, document.servers
+        self._weights = [_OPTIMIZER.sub("", name) for name in document.tables]
+        self.names = [name.rpartition(".")[0] for name in self._weights]
+
+    def figures(self, name: str) -> TableFigures:
+        """Reads all rows of the table."""
+        rows = size_bytes = occurrences = 0
+        steps: list[int] = []
+        seconds: list[float] = []
+        for head, pieces in self._parts(name):
+            table = describe_head(head)
+            for records in filter(len, (live_records(table, piece) for piece in pieces)):
+                rows, size_bytes = rows + len(records), size_bytes + records.nbytes
+                occurrences += int(words(records)[:, COUNT].sum())
+                ages = table.steps - words(records)[:, LAST_STEP]
+                steps += [int(ages.min()), int(ages.max())]
+                seconds.append(table.time_s - float(times(records).min()))
+        last_use = max(steps, default=None), min(steps, default=None), max(seconds, default=None)
+        return TableFigures(name, rows, table.spec.width, table.spec.dtype, size_bytes, occurrences, *last_use)
+
+    def export(self, path: Path, name: str | None) -> dict[str, int]:
+        """Exports one table, or for None the whole model. Returns each table's number of rows. Raises HostError."""
+        named = ((_OPTIMIZER.sub("", key), tensor) for key, tensor in self._tensors.get("model", {}).items())
+        dense = {key: tensor for key, tensor in named if key not in self._weights}
+        for each in self.names if name is None else [name]:
+            rare = f"{each}.rare".removeprefix(".")
+            if describe_head(next(self._parts(each))[0]).spec.admit > 1 and rare not in dense:
+                raise damaged(f"model.safetensors has no tensor {rare!r}")
+        if name is None:
+            return write_export(path, {each: (self._parts(each), LookupOptions()) for each in self.names}, dense)
+        own = {"rare": dense[rare]} if rare in dense else {}
+        return {name: write_export(path, {"": (self._parts(name), LookupOptions())}, own)[""]}
+
+    def _parts(self, name: str) -> Iterator[tuple[bytes, Iterator[Array]]]:
+        for server in range(self._servers):
+            stem = f"rows-{self.names.index(name)}-{server}"
+            head, records = (self._tensors.get(stem, {}).get(key) for key in ("head", "records"))
+            if head is None or records is None or records.dtype != "uint8" or len(records.shape) != 2:
+                raise damaged(f"{stem}.safetensors is missing, or has no head and records")
+            yield bytes(head.data), _pieces(records)
+
+
+def _pieces(records: Tensor) -> Iterator[Array]:
+    array = array_of(records)
+    for start in range(0, len(array), count := piece_rows(max(array.shape[1], 1))):
+        yield array[start : start + count]
