@@ -7,7 +7,8 @@ window: after the backward pass it has the rows that the lookups have used, and 
 
 from __future__ import annotations
 
-from typing import Any
+import os
+from typing import Any, Self
 
 import torch
 import torch.nn.functional as F
@@ -57,6 +58,22 @@ class Embedding(nn.Module):
     def forward(self, ids: Tensor) -> Tensor:
         places, rows, padding = self._look_up(ids)
         return F.embedding(places, rows, padding_idx=padding)
+
+    def export(self, path: str | os.PathLike[str]) -> None:
+        """Writes the ids, rows, counts and last uses to a safetensors file, in pieces. Raises HostError."""
+        from paceline.embeddings.serving import export_model  # that module imports this one
+
+        export_model(self, path)
+
+    @classmethod
+    def open(cls, path: str | os.PathLike[str], table: str | None = None, **options: Any) -> Self:
+        """Returns a frozen module that reads its rows from an export, without loading them. Raises ConfigError.
+
+        ``table``: its name in the model, if the file has several. ``options``: ``padding_idx``, ``dtype``, and for an
+        ``EmbeddingBag`` ``mode`` and ``include_last_offset``; by default those in the file."""
+        from paceline.embeddings.serving import open_table
+
+        return open_table(cls, path, table, options)
 
     def extra_repr(self) -> str:
         return f"{self.embedding_dim}, rows={len(self.window.rows):,}"
