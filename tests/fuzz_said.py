@@ -27,6 +27,7 @@ from paceline.network.mail import Mail
 from paceline.params import optimizers
 from paceline.params.table import TensorTable, decode, tabulate
 from paceline.protocol import messages
+from paceline.protocol.applied_steps import AppliedStep, RecentSteps
 from paceline.protocol.deals import Deal
 from paceline.protocol.frame import FrameError
 from paceline.protocol.hosts import mirrors, reducer_shares, remote_messages
@@ -129,6 +130,9 @@ def _calls() -> list[Any]:
     proxy.copy_first(msgspec.msgpack.encode(tabulate([("w", 0, torch.zeros(2))])), [7])
     proxy.wrap_buffers(msgspec.msgpack.encode(_table()))
     proxy.wrap_loader(9, 32)
+    proxy.agree("plan", b"\1")
+    proxy.follow_steps(0)
+    proxy.serve_rows(b"\1")
     proxy.barrier()
     proxy.edit(0, b"\1\0")
     proxy.claim_batch(4, False)
@@ -185,7 +189,8 @@ def _said() -> list[Any]:
         remote_messages.Final(),
         mirrors.SendAverage(0, 7, [2.0, 1.0]),
         mirrors.SendOwn(0),
-        mirrors.Close(0, _FOLLOW),
+        mirrors.Close(0, _FOLLOW, mirrors.Position(b"{}", 0, b"\1", 1)),
+        remote_messages.KeepServedRows(7, {0: RecentSteps(7, (AppliedStep(7, {0: 2.0}),))}),
         remote_messages.Shown(_STATE),
         remote_messages.Shown(None, _FAILED),
         remote_messages.Printed(b"text"),

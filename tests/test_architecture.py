@@ -32,6 +32,7 @@ FOLDERS = """
     layouts/hosts
     columns
     embeddings
+    embeddings/servers
     hosts/links
     hosts/allreduce
     hosts/servers

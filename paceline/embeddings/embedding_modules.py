@@ -196,13 +196,3 @@ def _as_int64(ids: Tensor) -> Tensor:
             f"ids have dtype {ids.dtype}; they must be integers", fix="paceline.ids(texts) makes ids of texts"
         )
     return ids.to("cpu", torch.int64)
-
-
-def check_alone(model: nn.Module) -> None:
-    """Raises ConfigError if a model of several workers has an ``Embedding``, whose rows only one process can train."""
-    if any(isinstance(module, Embedding) for module in model.modules()):
-        raise ConfigError(
-            "paceline.Embedding trains in one process only",
-            why="the workers of a run cannot share its rows yet",
-            fix="python SCRIPT; or nn.Embedding(..., sparse=True) if the number of ids is known",
-        )

@@ -52,6 +52,8 @@ class MappedRows:
     """The ``RowSource`` of a table in an export. Threads may read at the same time. Takes its tensors out of
     ``tensors``, and raises Unusable if they do not fit the table's description."""
 
+    is_read_only = True
+
     def __init__(self, path: Path, name: str, contents: ExportContents, tensors: dict[str, safetensors.Tensor]) -> None:
         self.path, self._salt, self._table = path, contents.salt, contents.tables[name]
         self.spec, self.options = self._table.spec, self._table.options

@@ -10,9 +10,6 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
-
-import msgspec
 
 from paceline.embeddings.export_file import LookupOptions, write_export
 from paceline.embeddings.mapped_rows import array_of
@@ -21,6 +18,7 @@ from paceline.embeddings.row_records import COUNT, LAST_STEP, damaged, describe_
 from paceline.embeddings.table_spec import Array
 from paceline.engine.checkpoint.checkpoints import Loaded
 from paceline.engine.checkpoint.safetensors import Tensor
+from paceline.engine.checkpoint.saved_rows import SavedRows
 
 _OPTIMIZER = re.compile(r"^optimizer[1-9][0-9]*\.")  # precedes the parameters of all optimizers but the first
 
@@ -42,19 +40,11 @@ class TableFigures:
     oldest_s: float | None
 
 
-class _RowsDocument(msgspec.Struct, frozen=True):
-    tables: list[str]
-    servers: Annotated[int, msgspec.Meta(ge=1)]
-
-
 class SavedTables:
     """``names``: the tables' names in the model, such as "users". Raises ConfigError for a damaged checkpoint."""
 
     def __init__(self, loaded: Loaded) -> None:
-        try:
-            document = msgspec.convert(loaded.documents.get("rows", {"tables": [], "servers": 1}), _RowsDocument)
-        except msgspec.ValidationError as error:
-            raise damaged(f"rows.json cannot be decoded: {error}") from None
+        document = SavedRows.of(loaded.documents)
         self._tensors, self._servers = loaded.tensors, document.servers
         self._weights = [_OPTIMIZER.sub("", name) for name in document.tables]
         self.names = [name.rpartition(".")[0] for name in self._weights]

@@ -18,8 +18,8 @@ from paceline.embeddings.local_rows import LocalRows
 from paceline.embeddings.row_source import RowSource
 from paceline.embeddings.row_state_dicts import optimizer_state
 from paceline.embeddings.row_store import RowGradient, RowOptimizer, check_optimizer
+from paceline.params.table import WINDOW
 
-_WINDOW = "_paceline_window"  # attribute of the parameter
 _seen: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()  # their ``state_dict`` has the state of all rows
 _hidden: weakref.WeakKeyDictionary[Window, Tensor] = weakref.WeakKeyDictionary()  # gradients, during a step
 _hooks: list[Any] = []
@@ -35,7 +35,7 @@ class Window:
         self.on_lookup: Callable[[Tensor], None] | None = None
         self.ids = self._used = self._counts = torch.empty(0, dtype=torch.int64)
         self._version = -1  # of ``weight.grad`` after the last backward pass
-        setattr(weight, _WINDOW, weakref.ref(self))
+        setattr(weight, WINDOW, weakref.ref(self))
         if not _hooks:
             _hooks.extend([register_optimizer_step_pre_hook(_before), register_optimizer_step_post_hook(_after)])
 
@@ -77,8 +77,13 @@ class Window:
 def windows(optimizer: optim.Optimizer) -> Iterator[tuple[dict[str, Any], Tensor, Window]]:
     for group in optimizer.param_groups:
         for weight in group["params"]:
-            if (window := getattr(weight, _WINDOW, None)) is not None and (found := window()) is not None:
+            if (window := getattr(weight, WINDOW, None)) is not None and (found := window()) is not None:
                 yield group, weight, found
+
+
+def trainable_windows(optimizer: optim.Optimizer) -> list[Window]:
+    """Returns the windows of the optimizer's embeddings, without those that read their rows from an exported file."""
+    return [window for _, _, window in windows(optimizer) if not getattr(window.rows, "is_read_only", False)]
 
 
 def save_rows_with(optimizer: optim.Optimizer) -> None:

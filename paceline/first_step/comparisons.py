@@ -28,6 +28,8 @@ def comparisons(worker: object, models: Sequence[nn.Module], tell: Callable[[str
     averages = not is_alone or (job.batches_per_step or 1) > 1
     if not averages or not is_new or job.stages > 1 or job.parties or job.check_first_step == "off":
         return []
+    if worker.seat.rows.followed and not isinstance(job.pace, Sync):
+        return []  # other workers would change the rows of embeddings while copies read them
     first = FirstStep(worker, models, tell) if worker.rank == 0 else None
     found: list[BatchComparison] = [] if first is None else [first]
     # With "hash" and "block", scripts may keep values of their own samples.

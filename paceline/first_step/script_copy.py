@@ -30,6 +30,7 @@ from paceline.first_step.gradients import Seen, sums_of
 from paceline.first_step.halves import counts_in
 from paceline.memory.sum_area import Numbers
 from paceline.params.rows import parameters_with_rows
+from paceline.params.table import is_window
 
 BATCH_NORM = nn.modules.batchnorm._BatchNorm
 _MOST_BATCHES = 40  # that a script may read before its first step
@@ -104,6 +105,7 @@ class CopyRecorder:
         norms = [layer for model in models for layer in model.modules() if isinstance(layer, BATCH_NORM)]
         averages = {id(buffer) for layer in norms for buffer in layer.buffers()}
         named = [pair for model in models for pair in (*model.named_parameters(), *model.named_buffers())]
+        named = [(name, one) for name, one in named if not is_window(one)]
         self._tensors = {name: one for name, one in named if one.is_floating_point() and id(one) not in averages}
         self._before = {name: _glimpse(tensor) for name, tensor in self._tensors.items()}
         self._names = {id(tensor): name for name, tensor in self._tensors.items()}

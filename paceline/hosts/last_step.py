@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 _BORDER_S = 5.0  # time limit for the script's lines between ``optimizer.step()`` and the next batch
 _LOOK_S = 0.02
 _NO_MIRROR = "gradients went through the coordinator, so only that machine had the optimizer's state"
+_ROWS = "a part of the embeddings' rows was on the lost machine"
 _BEHIND = "this machine's copy of the parameters was not at the last step"
 
 
@@ -87,6 +88,8 @@ class LastStep:
     def _write(self, folder: Path) -> None:
         """Raises HostError if this machine lacks a part of the last step, or cannot write it."""
         seat, position = self._seat, self._position
+        if seat.keeper.rows is not None:
+            raise HostError(_ROWS)
         if position is None or any(one.mirror is None for one in seat.exchanges):
             raise HostError(_NO_MIRROR)
         copies = [one.mirror for one in seat.exchanges if one.mirror is not None]

@@ -20,6 +20,7 @@ from paceline.hosts.links.worker_link import Asked, Line
 from paceline.hosts.remote_final_weights import show_weights
 from paceline.hosts.remote_host import RemoteHost
 from paceline.hosts.remote_passes import LastDecided
+from paceline.hosts.remote_row_calls import RemoteRowCalls
 from paceline.hosts.remote_values import RemoteExchange
 from paceline.network.link_ends import Received
 from paceline.network.mail import Letters, send_packed
@@ -47,6 +48,7 @@ class Caller:
         self._notes: list[Call] = []
         self.notes: Notes = calling(lambda note: self._notes.append(note))
         self._host = RemoteHost(rank, around, line, self.proxy)
+        self.rows = RemoteRowCalls(self.proxy)
         self._local_steps = 0  # number of local steps of the first optimizer that were not reported yet
         self._undecided: list[mirrors.Close] = []  # steps of the coordinator to apply after the proxy's answer
         self._fill: Callable[[], Any] = lambda: None  # sends the initial values of new tensors if the proxy asks
@@ -127,6 +129,8 @@ class Caller:
                 document = self.keeper.state(self.exchanges, tensors, random=asked.random)
                 with self.line.kept():
                     return send_packed(self.line.link, "kept", document, tensors)
+            case remote_messages.KeepServedRows() if self.keeper.rows is not None:
+                return self.keeper.rows(asked.checkpoint, asked.recent)
             case remote_messages.Keep():
                 self.keeper.load(*self._mail.take_packed("keep", asked.kept), self.exchanges, random=asked.random)
                 self._put_buffers()  # the restored checkpoint may have changed buffers, such as those of BatchNorm
@@ -159,6 +163,7 @@ class Caller:
         has_ended = status.over and not self.status.over
         self.status = status
         self.decided.follow_status(status)
+        self.rows.note_steps(status.recent)
         for exchange, steps in zip(self.exchanges, status.periods, strict=False):
             if exchange.inner is not None and not steps:
                 exchange.inner.begin_period()

@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from paceline.engine.advice.left_out import LeftOut
+from paceline.engine.checkpoint.checkpoints import ROWS
+from paceline.engine.checkpoint.saved_rows import SavedRows
 from paceline.engine.process import table_scalings
 from paceline.engine.process.context import Context
 from paceline.engine.process.setup import encode_job
@@ -33,6 +35,7 @@ from paceline.network.link_ends import LinkEnded
 from paceline.network.mail import send
 from paceline.params.table import decode
 from paceline.protocol import messages
+from paceline.protocol.applied_steps import RecentSteps
 from paceline.protocol.batch_claims import Turn
 from paceline.protocol.hosts import mirrors, remote_messages
 from paceline.protocol.hosts.calls import Call, Calls, ProxyCalls, Pushed, RemoteProcessId, SeatCalls, SharedOptimizer
@@ -187,6 +190,19 @@ class Proxy(ProxyPasses, ProxyCalls):
     def await_store(self, store: int) -> None:
         self._store(store).await_applied()
 
+    def agree(self, name: str, value: bytes) -> bytes:
+        return self._seat.rows.agree(name, value)
+
+    def follow_steps(self, index: int) -> int:
+        self._seat.keeper.rows = self._keep_rows
+        return self._seat.rows.follow_steps(index)
+
+    def serve_rows(self, told: bytes) -> None:
+        self._seat.rows.serve_rows(told)
+
+    def _keep_rows(self, checkpoint: int, recent: dict[int, RecentSteps]) -> SavedRows:
+        return SavedRows.of({ROWS: self._line.ask_worker(remote_messages.KeepServedRows(checkpoint, recent)).kept})
+
     def finish(self, asked_rank: bool, has_store: bool, left_out: list[str]) -> None:
         self._seat.left_out = LeftOut(self._context, asked_rank=asked_rank, has_store=has_store, told=left_out)
         self._seat.finish()
@@ -315,6 +331,7 @@ class Proxy(ProxyPasses, ProxyCalls):
             saves=seat.saving.is_due,
             awaits=awaits,
             coded=[index for index in fresh if self._exchanges[index].is_coded],
-            averaged=seat.averaged if self._context.job.layout != "none" else {},
+            averaged=seat.averaged if self._context.job.layout != "none" or seat.rows.followed else {},
             numbers=[] if stepped is None else stepped.numbers,
+            recent={index: seat.rows.new_steps(index) for index in seat.rows.followed},
         )

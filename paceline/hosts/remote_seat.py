@@ -108,7 +108,7 @@ class RemoteSeat(Caller):
 
     @property
     def averaged(self) -> dict[int, float]:
-        """Empty without ``--layout``."""
+        """Empty without ``--layout`` and without embeddings on row servers."""
         return self.status.averaged
 
     @property
@@ -203,6 +203,9 @@ class RemoteSeat(Caller):
 
     # --- the training loop ---
 
+    def counts(self) -> bool:
+        return self.status.joined or self.proxy.counts()
+
     def may_step(self, index: int) -> bool:
         one, self._computed_s = self.exchanges[index], self.line.computed_s()
         if self.over:  # training has ended: only tells the proxy at which step
@@ -211,7 +214,7 @@ class RemoteSeat(Caller):
             self.proxy.step_optimizer(index, True, Pushed(), b"", b"")
             one.prepare_next_gradient()
             return False
-        if not self.status.joined and not self.proxy.counts():
+        if not self.counts():
             return False
         self._trained_on.update(range(len(self.status.epochs)))
         one.replica.check_unchanged()

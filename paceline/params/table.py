@@ -21,6 +21,7 @@ from torch._subclasses import FakeTensor
 from paceline.errors import ConfigError
 from paceline.protocol.partition import ALIGN, padded
 
+WINDOW = "_paceline_window"  # attribute of the parameter of a ``paceline.Embedding``
 DTYPES = {
     "float32": torch.float32,
     "float64": torch.float64,
@@ -226,9 +227,14 @@ def is_remote(tensor: torch.Tensor) -> bool:
     return getattr(tensor, "is_remote", False)
 
 
+def is_window(tensor: torch.Tensor) -> bool:
+    """True for the parameter of a ``paceline.Embedding``, which has only the rows of one step."""
+    return hasattr(tensor, WINDOW)
+
+
 def is_frozen(parameter: nn.Parameter) -> bool:
-    """True if this process does not train the parameter: it gets no gradient, or its values are on another host."""
-    return is_remote(parameter) or (not parameter.requires_grad and parameter.grad is None)
+    """True if the run's shared memory lacks the parameter: it gets no gradient, or other processes have it."""
+    return is_remote(parameter) or is_window(parameter) or (not parameter.requires_grad and parameter.grad is None)
 
 
 def names_of(tensors: Iterable[torch.Tensor], models: Iterable[nn.Module]) -> dict[int, str]:

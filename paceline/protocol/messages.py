@@ -162,6 +162,12 @@ class CheckpointPart(Message, frozen=True, tag=14):
     layout: bytes
 
 
+class RowServers(Message, frozen=True, tag=61):
+    """A worker tells where the servers of its embeddings are: ``ServedTables``, encoded."""
+
+    told: bytes
+
+
 class Joined(Message, frozen=True, tag=40):
     """A worker that was added to the run now trains, from epoch ``epoch`` on. Or: a parameter server is ready."""
 

@@ -25,7 +25,6 @@ from paceline.config_values import parse_layout
 from paceline.data.dealing import Dealing
 from paceline.data.loader import WrappedLoader
 from paceline.data.seeds import OwnSeeds
-from paceline.embeddings.embedding_modules import check_alone
 from paceline.engine.advice.left_out import LeftOut
 from paceline.engine.advice.model_checks import OrderCheck, check_states
 from paceline.engine.advice.plateaus import report_rates
@@ -48,9 +47,10 @@ from paceline.memory.channel import Closed
 from paceline.memory.sum_area import Numbers
 from paceline.paces import Pace, Sync
 from paceline.params.optimizers import stepping
-from paceline.params.table import is_remote
+from paceline.params.table import is_remote, is_window
 from paceline.run import schedules, weight_files
 from paceline.run.repeated_output import RepeatedOutput
+from paceline.run.row_tables import has_tables, tables_of
 from paceline.run.store import Store
 from paceline.run.sums import mean_of, sum_of
 from paceline.run.wrapping import WrappedOptimizer
@@ -58,6 +58,7 @@ from paceline.run.wrapping import WrappedOptimizer
 if TYPE_CHECKING:
     from paceline.columns.columns_module import Columns
     from paceline.columns.worker_parties import WorkerParties
+    from paceline.embeddings.servers.worker_tables import WorkerTables
     from paceline.layouts.spread import SpreadModel
 
 T = TypeVar("T")
@@ -90,6 +91,7 @@ class Run:
         if self.worker is not None and self.worker.seat.is_behind:
             RepeatedOutput(self._is_repeating, self._tell)
         self._parties: WorkerParties | None = None
+        self._tables: WorkerTables | None = None  # None until an optimizer with an Embedding is wrapped
         if context is not None and context.job.parties:
             from paceline.columns.worker_parties import WorkerParties
 
@@ -270,7 +272,6 @@ class Run:
         assert self.worker is not None
         job = self.worker.job
         for model in models:
-            check_alone(model)
             if job.begin_with is not None and self._rank == 0:
                 weight_files.begin(Path(job.begin_with), model, len(self._models))
             self._models.append(model)
@@ -290,12 +291,12 @@ class Run:
             return
         self._wrapped.add(id(optimizer))
         begins = []
-        if self._parties is not None:
-            first = len(self.worker.exchanges)
-            begins = [
-                self._parties.wrap(inner, first + place, self._models)
-                for place, inner in enumerate(stepping(optimizer))
-            ]
+        for index, inner in enumerate(stepping(optimizer), len(self.worker.exchanges)):
+            if has_tables(inner):
+                self._tables = self._tables or tables_of(self.worker)
+                begins.append(self._tables.wrap(inner, index, self._models))
+            elif self._parties is not None:
+                begins.append(self._parties.wrap(inner, index, self._models))
         wrapped = WrappedOptimizer(optimizer, self.worker, self._models, self._stepped)
         self._copied |= {id(parameter): parameter for parameter in wrapped.exchange.parameters}
         for begin in begins:
@@ -312,6 +313,7 @@ class Run:
         values that the script loads into the model: these are sent to all workers."""
         assert self.worker is not None
         tensors = [one for one in (*model.named_parameters(), *model.named_buffers()) if not is_remote(one[1])]
+        tensors = [one for one in tensors if not is_window(one[1])]
         fresh = {id(tensor): (name, tensor) for name, tensor in tensors if id(tensor) not in self._copied}
         if fresh:
             self.worker.collectives.copy_from_first(list(fresh.values()))
@@ -384,6 +386,8 @@ class Run:
         getattr(loader, "_paceline", loader).before_pass = self._before_pass
         if self._parties is not None:
             loader._paceline.seen = self._parties.see
+        elif self._tables is not None and hasattr(loader, "_paceline"):
+            loader._paceline.seen, loader._paceline.coming = self._tables.see, self._tables.read_ahead
         elif self._rank == 0 and self.worker.seat.num_workers > 1 and isinstance(item, range):
             loader._paceline.seen = self._order_check
         return loader

@@ -19,7 +19,7 @@ from paceline.engine.epochs.past_passes import mark_of
 from paceline.engine.process.context import Context
 from paceline.engine.steps.worker_progress import Progress
 from paceline.errors import warning
-from paceline.params.table import is_remote
+from paceline.params.table import is_remote, is_window
 
 _FIRST = 10  # the script is checked after this many steps, or batches if it has no optimizer
 _NOT_SUMMED = warning(
@@ -44,7 +44,7 @@ def _not_wrapped(trained: str) -> str:
 def _own_parameters(model: nn.Module) -> list[tuple[str, nn.Parameter]]:
     """Returns the parameters whose values are in this process, with their names. With ``--apart``, others are in a
     process that may be waiting for this one, so reading them could block for ever."""
-    return [(name, parameter) for name, parameter in model.named_parameters() if not is_remote(parameter)]
+    return [(name, one) for name, one in model.named_parameters() if not (is_remote(one) or is_window(one))]
 
 
 class LeftOut:

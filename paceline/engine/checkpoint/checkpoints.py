@@ -30,9 +30,10 @@ from typing import Annotated, Any
 
 import msgspec
 
-from paceline.engine.checkpoint.safetensors import Tensor, Unusable, decode, parse, to_pieces
+from paceline.engine.checkpoint.safetensors import StreamedFile, Tensor, Unusable, decode, parse, to_pieces
 from paceline.errors import ConfigError, HostError
 
+ROWS = "rows"  # begins the names of the files with the rows of embeddings (saved_rows.py)
 _FORMAT = 1
 _MANIFEST = "manifest.json"
 _NEW, _OLD = ".new-", ".old-"
@@ -77,16 +78,18 @@ class Checkpoints:
         documents: Mapping[str, Any],
         *,
         is_optional: bool = False,
+        streamed: Mapping[str, StreamedFile] | None = None,
     ) -> Path:
         """Writes a checkpoint and returns its folder. Blocks until it is on disk; keep the tensors unchanged.
         ``is_optional``: raises HostError if the checkpoint would take more than half of the free space.
+        ``streamed``: more files, by their whole names.
 
         ``tensors`` and ``documents`` have the files' contents by name without suffix. A document is a value that
         msgspec can encode (NaN becomes null), or JSON as ``bytes``. Then deletes all but the ``keep`` newest
         checkpoints, and those of this or a later step that were written before the run was resumed. Raises HostError if
         files cannot be written or deleted, ConfigError for invalid names or values.
         """
-        files = _files(tensors, documents)
+        files = {**_files(tensors, documents), **(streamed or {})}
         try:
             new = self._last = self._write(step, files, is_optional=is_optional)
         except OSError as error:
@@ -151,14 +154,15 @@ class Checkpoints:
             raise HostError(f"cannot read the checkpoints in {self.directory}: {_words(error)}") from None
         return sorted(found, key=_place)
 
-    def load(self, path: Path | None = None) -> Loaded:
-        """Loads the checkpoint at ``path``, or the newest checkpoint that is not damaged. Reads every byte.
+    def load(self, path: Path | None = None, *, with_rows: bool = True) -> Loaded:
+        """Loads the checkpoint at ``path``, or the newest checkpoint that is not damaged. Reads every byte,
+        but those of embeddings' rows only ``with_rows``.
 
         Raises ConfigError if there is none, or if the one at ``path`` is damaged.
         """
         if path is not None:
             try:
-                return _read(path, [])
+                return _read(path, [], with_rows)
             except Unusable as reason:
                 raise ConfigError(
                     f"the checkpoint {path} cannot be used: {reason}",
@@ -168,7 +172,7 @@ class Checkpoints:
         warnings: list[str] = []
         for newest in reversed(self.paths()):
             try:
-                return _read(newest, warnings)
+                return _read(newest, warnings, with_rows)
             except Unusable as reason:
                 warnings.append(f"{newest.name} cannot be used: {reason}")
         if not warnings:
@@ -182,7 +186,7 @@ class Checkpoints:
             fix="restore a checkpoint from a backup, or start a new run",
         )
 
-    def _write(self, step: int, files: Mapping[str, list[memoryview]], *, is_optional: bool) -> Path:
+    def _write(self, step: int, files: Mapping[str, StreamedFile], *, is_optional: bool) -> Path:
         """Writes a checkpoint and returns its folder. Keeps all older checkpoints. Raises OSError."""
         if not self.directory.exists():
             self.directory.mkdir()
@@ -198,7 +202,7 @@ class Checkpoints:
         new, temporary = self.directory / name, self.directory / (_NEW + name)
         try:
             temporary.mkdir()
-            written = {name: _write_file(temporary / name, pieces) for name, pieces in files.items()}
+            written = {name: _write_file(temporary / name, file.pieces) for name, file in files.items()}
             time = datetime.now().astimezone().isoformat(timespec="seconds")
             _write_file(temporary / _MANIFEST, [_seal(_Manifest(_FORMAT, step, time, written))])
             _sync(temporary)
@@ -258,7 +262,7 @@ class _Manifest(msgspec.Struct, frozen=True):
     files: dict[str, _CheckpointFile]
 
 
-def _files(tensors: Mapping[str, Mapping[str, Tensor]], documents: Mapping[str, Any]) -> dict[str, list[memoryview]]:
+def _files(tensors: Mapping[str, Mapping[str, Tensor]], documents: Mapping[str, Any]) -> dict[str, StreamedFile]:
     """Returns each file's name and content, in pieces. Raises ConfigError for a name or value that cannot be stored."""
     files = {f"{stem}.safetensors": to_pieces(f"{stem}.safetensors", group) for stem, group in tensors.items()}
     files |= {f"{stem}.json": [_document(f"{stem}.json", value)] for stem, value in documents.items()}
@@ -268,7 +272,7 @@ def _files(tensors: Mapping[str, Mapping[str, Tensor]], documents: Mapping[str, 
                 f"a checkpoint cannot have a file named {name!r}",
                 fix="use 1 to 128 letters, digits, hyphens, underscores and single dots; not manifest.json",
             )
-    return files
+    return {name: StreamedFile(sum(map(len, pieces)), pieces) for name, pieces in files.items()}
 
 
 def _for_each(paths: Iterable[Path], call: Callable[[Path], None]) -> None:
@@ -334,7 +338,7 @@ def _sync(path: Path, flags: int = os.O_RDONLY | os.O_DIRECTORY) -> None:
         os.close(descriptor)
 
 
-def _read(path: Path, warnings: list[str]) -> Loaded:
+def _read(path: Path, warnings: list[str], with_rows: bool) -> Loaded:
     """Reads the checkpoint in this folder and compares all files with their SHA-256. Raises Unusable."""
     with _opened(path.name or str(path), path, stat.S_ISDIR) as (folder, _):
         with _opened(_MANIFEST, _MANIFEST, stat.S_ISREG, folder) as (descriptor, size_bytes):
@@ -350,6 +354,8 @@ def _read(path: Path, warnings: list[str]) -> Loaded:
             stem, _, kind = name.rpartition(".")
             if not _is_file_name(name):
                 raise Unusable(f"{_MANIFEST} names a file {name!r}")
+            if name.startswith(f"{ROWS}-") and not with_rows:
+                continue
             data = _read_file(folder, name, file)
             if kind == "json":
                 documents[stem] = decode(name, msgspec.json.Decoder(), data)
@@ -424,8 +430,8 @@ def _place(path: Path) -> tuple[int, int]:
     return int(named[1]), int(named[2] or 1)
 
 
-def _size_bytes(files: Mapping[str, list[memoryview]]) -> int:
-    return sum(len(piece) for pieces in files.values() for piece in pieces)
+def _size_bytes(files: Mapping[str, StreamedFile]) -> int:
+    return sum(file.size_bytes for file in files.values())
 
 
 def _words(error: OSError) -> str:

@@ -18,10 +18,15 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.engine.checkpoint import schedulers
 from paceline.engine.checkpoint.kept_values import KeptValues, Values
+from paceline.engine.checkpoint.saved_rows import SavedRows
 from paceline.engine.exchange.average_buffers import ModelBuffers
 from paceline.engine.process import table_scalings
 from paceline.errors import ConfigError
 from paceline.params.packing import Tensors, pack, unpack
+from paceline.protocol.applied_steps import RecentSteps
+
+# Makes the row servers keep their rows for the checkpoint with this number, after these steps of each optimizer.
+KeepRows = Callable[[int, dict[int, RecentSteps]], SavedRows]
 
 
 class KeptOptimizer(schedulers.HasOptimizer, Protocol):
@@ -49,6 +54,7 @@ class Keeper:
         self.models: list[nn.Module] = []  # the wrapped models
         # Set if ``load`` runs before the script wraps its optimizers: restores their settings, and the buffers, later
         self.rest: Callable[[], None] | None = None
+        self.rows: KeepRows | None = None  # set if the script has embeddings on row servers
 
     def add(self, item: Any) -> None:
         """Saves ``item`` in every checkpoint. Raises ConfigError if it has no ``state_dict`` or ``load_state_dict``."""

@@ -6,7 +6,7 @@ The format: https://huggingface.co/docs/safetensors
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
@@ -52,6 +52,13 @@ class Tensor(NamedTuple):
     data: Buffer
 
 
+class StreamedFile(NamedTuple):
+    """The content of a file that may be larger than memory. ``pieces`` can be read once."""
+
+    size_bytes: int
+    pieces: Iterable[memoryview]
+
+
 class Unusable(Exception):
     """A checkpoint cannot be used. The message is the rest of a sentence that begins with the checkpoint's name."""
 
@@ -67,8 +74,6 @@ class _Entry(msgspec.Struct, frozen=True):
 def to_pieces(file: str, group: Mapping[str, Tensor], notes: Mapping[str, str] | None = None) -> list[memoryview]:
     """Returns the file's content in pieces: the header, then the tensors' data, widest dtypes first to align all
     values. ``notes``: more texts for the header. Raises ConfigError."""
-    header: dict[str, Any] = {_METADATA: {"format": "pt", **(notes or {})}}  # some readers refuse a file without format
-    pieces, place = [], 0
     for name, tensor in group.items():
         if not 1 <= len(name) <= _TENSOR_CHARACTERS or not name.isprintable() or name == _METADATA:
             raise ConfigError(
@@ -80,19 +85,29 @@ def to_pieces(file: str, group: Mapping[str, Tensor], notes: Mapping[str, str] |
                 f"{file} cannot hold {name}, which is {tensor.dtype}",
                 why=f"the safetensors format has {', '.join(DTYPES)}",
             )
-    for name, tensor in sorted(group.items(), key=lambda item: -DTYPES[item[1].dtype][1]):
-        code, item_bytes = DTYPES[tensor.dtype]
+    ordered, pieces = dict(sorted(group.items(), key=lambda item: -DTYPES[item[1].dtype][1])), []
+    for name, tensor in ordered.items():
         view = memoryview(tensor.data)
         view = view.cast("B") if view.nbytes else memoryview(b"")  # an empty memoryview cannot be cast
-        assert len(view) == math.prod(tensor.shape) * item_bytes, (name, tensor.dtype, tensor.shape, len(view))
-        header[name] = {"dtype": code, "shape": tensor.shape, "data_offsets": (place, place + len(view))}
-        place += len(view)
+        assert len(view) == math.prod(tensor.shape) * DTYPES[tensor.dtype][1], (name, tensor.shape, len(view))
         pieces.append(view)
+    header = header_of({name: (tensor.dtype, tensor.shape) for name, tensor in ordered.items()}, notes)
+    if len(header) - 8 > _HEADER_BYTES:
+        raise ConfigError(f"{file} cannot hold {len(group):,} tensors: their names and shapes are too long")
+    return [memoryview(header), *pieces]
+
+
+def header_of(tensors: Mapping[str, tuple[str, tuple[int, ...]]], notes: Mapping[str, str] | None = None) -> bytes:
+    """Returns what precedes the data in a file. ``tensors``: dtype and shape of each, in the order of their data."""
+    header: dict[str, Any] = {_METADATA: {"format": "pt", **(notes or {})}}  # some readers refuse a file without format
+    place = 0
+    for name, (dtype, shape) in tensors.items():
+        code, item_bytes = DTYPES[dtype]
+        start, place = place, place + math.prod(shape) * item_bytes
+        header[name] = {"dtype": code, "shape": shape, "data_offsets": (start, place)}
     text = msgspec.json.encode(header)
     text += b" " * (-len(text) % 8)
-    if len(text) > _HEADER_BYTES:
-        raise ConfigError(f"{file} cannot hold {len(group):,} tensors: their names and shapes are too long")
-    return [memoryview(len(text).to_bytes(8, "little") + text), *pieces]
+    return len(text).to_bytes(8, "little") + text
 
 
 def read_notes(path: Path) -> dict[str, str]:

@@ -8,14 +8,16 @@ from __future__ import annotations
 import mmap
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
 
-from paceline.engine.checkpoint.checkpoints import Checkpoints
-from paceline.engine.checkpoint.safetensors import DTYPES, Tensor
+from paceline.engine.checkpoint.checkpoints import ROWS, Checkpoints
+from paceline.engine.checkpoint.safetensors import DTYPES, StreamedFile, Tensor
+from paceline.engine.checkpoint.saved_rows import RowHolder, SavedRows
 from paceline.errors import PacelineError, warning
 from paceline.protocol import messages
 
@@ -24,6 +26,7 @@ TellUser = Callable[[str, str], None]  # sends a message to the user; arguments:
 
 @dataclass
 class _Gathered:
+    number: int
     missing: set[int]
     shared: bool = False
     step: int = 0
@@ -54,6 +57,7 @@ class Saver:
         self._written = 0
         self._next: _Gathered | None = None
         self._thread: threading.Thread | None = None
+        self.rows: RowHolder | None = None  # set if the run has row servers
         self._said: list[tuple[str, str]] = []
 
     def add_part(self, rank: int, part: messages.CheckpointPart, fd: int) -> None:
@@ -61,7 +65,7 @@ class Saver:
         try:
             if part.number <= self._written:
                 return
-            gathered = self._open.setdefault(part.number, _Gathered(set(self._present)))
+            gathered = self._open.setdefault(part.number, _Gathered(part.number, set(self._present)))
             memory = memoryview(mmap.mmap(fd, os.fstat(fd).st_size, prot=mmap.PROT_READ))
         finally:
             os.close(fd)
@@ -124,7 +128,9 @@ class Saver:
     def _write(self, gathered: _Gathered) -> None:
         is_optional = self.is_automatic
         try:
-            path = self._checkpoints.write(gathered.step, gathered.tensors, gathered.documents, is_optional=is_optional)
+            with self._files_of_rows(gathered) as rows:
+                contents = gathered.step, gathered.tensors, gathered.documents
+                path = self._checkpoints.write(*contents, is_optional=is_optional, streamed=rows)
         except PacelineError as error:
             if not (is_optional and self._has_failed):
                 self._said.append(("alarm", warning(error.what, why=error.why, fix=error.fix)))
@@ -136,6 +142,11 @@ class Saver:
         elif self._first:
             self._said.append(("checkpoint", self._first))
             self._first = ""
+
+    def _files_of_rows(self, gathered: _Gathered) -> AbstractContextManager[Mapping[str, StreamedFile]]:
+        if self.rows is None or ROWS not in gathered.documents:
+            return nullcontext({})
+        return self.rows.files(gathered.number, msgspec.json.decode(gathered.documents[ROWS], type=SavedRows))
 
 
 def _tensor(memory: memoryview, dtype: str, shape: list[int], place: int) -> Tensor:

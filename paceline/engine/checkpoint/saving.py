@@ -9,18 +9,23 @@ with a gradient, since the next step waits for it. With a log, it is the worker 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from paceline.engine.checkpoint import snapshot
+from paceline.engine.checkpoint.checkpoints import ROWS
 from paceline.engine.checkpoint.keeping import Keeper
 from paceline.engine.checkpoint.save_times import SaveTimes
 from paceline.engine.exchange.exchange import Exchange
+from paceline.engine.exchange.recent_steps import recent_steps
 from paceline.engine.process.context import Context
 from paceline.errors import PacelineError, warning
 from paceline.params.packing import Tensors
 from paceline.protocol import messages
+from paceline.protocol.log import Entry
+
+# Training does not wait for rows, but is slower while they are written. This asks for 100 s between checkpoints per GB.
+_ROW_BYTES_A_SECOND = 2e9
 
 
 class Saving:
@@ -42,6 +47,8 @@ class Saving:
         self._due = self._step = self._saved = 0
         self._shares = False
         self.keeper = keeper
+        self.followed: Mapping[int, int] = {}  # see ``RowSeat``
+        self._rows_s = 0.0  # what the rows of the last checkpoint count as, in time that training waits
         self._position, self._own_state = position, own_state
 
     @property
@@ -106,7 +113,7 @@ class Saving:
                 what = f"the checkpoint of step {self._step} was not saved: {error.what}"
                 self._context.channel.send(messages.Alarm(warning(what, why=error.why, fix=error.fix)))
             self._has_warned = self._is_optional
-        self._times.saved(time.monotonic() - begun_s)
+        self._times.saved(time.monotonic() - begun_s + self._rows_s)
         self._due, self._shares = 0, False
 
     @property
@@ -129,8 +136,21 @@ class Saving:
         groups = snapshot.shared_groups(self._exchanges, self.keeper.models)
         if self._is_optional:
             snapshot.check_memory(groups)
-        send = partial(snapshot.send, self._context.channel, number, self._step, groups, {"state": state})
+
+        def send() -> None:
+            documents = {"state": state} | self._keep_rows(number, entries)
+            snapshot.send(self._context.channel, number, self._step, groups, documents)
+
         self._in_turn(list(zip(self._exchanges, entries, strict=True)), send)
+
+    def _keep_rows(self, number: int, entries: Sequence[Entry | None]) -> dict[str, Any]:
+        """Makes row servers take snapshots, which the launcher fetches. Returns the checkpoint's document of them."""
+        if not self.followed or self.keeper.rows is None:
+            return {}
+        recent = {i: recent_steps(self._exchanges[i], since, entries[i]) for i, since in self.followed.items()}
+        saved = self.keeper.rows(number, recent)
+        self._rows_s = saved.size_bytes / _ROW_BYTES_A_SECOND
+        return {ROWS: saved}
 
     def _in_turn(self, waiting: list[tuple[Exchange, Any]], copy: Callable[[], None]) -> None:
         """Calls ``copy`` while no process updates the parameters of any wrapped optimizer."""

@@ -31,7 +31,7 @@ from paceline.paces import Pace, parse_pace
 from paceline.params.packing import Tensors
 from paceline.params.packing import pack as pack_state
 from paceline.params.packing import unpack as unpack_state
-from paceline.params.table import DTYPES, dtype_name, is_remote
+from paceline.params.table import DTYPES, dtype_name, is_remote, is_window
 from paceline.protocol import messages
 
 Own: TypeAlias = "tuple[dict[str, Any], Tensors, bool]"  # document, tensors, True if this rank has saved them
@@ -125,7 +125,7 @@ def shared_groups(exchanges: Sequence[SavedTensors], models: Sequence[nn.Module]
     ours |= {id(parameter) for _, parameter in remote}
     for module in models:  # add frozen parameters and buffers, for programs that load the file without paceline
         for name, tensor in (*module.named_parameters(), *module.named_buffers()):
-            if id(tensor) not in ours and str(tensor.dtype).removeprefix("torch.") in DTYPES:
+            if id(tensor) not in ours and not is_window(tensor) and str(tensor.dtype).removeprefix("torch.") in DTYPES:
                 model.setdefault(name, _saved(tensor))
     shared = [
         (f"{_prefix(index)}{name}", values)
@@ -157,7 +157,7 @@ class Resumed:
     """The checkpoint from which this run continues at ``pace``. Raises ConfigError if it is damaged."""
 
     def __init__(self, path: Path, pace: Pace) -> None:
-        self._loaded = Checkpoints(path.parent.parent).load(path)
+        self._loaded = Checkpoints(path.parent.parent).load(path, with_rows=False)
         self.state: dict[str, Any] = counted_for(pace, self._loaded.documents["state"])
         self._before, self._now = parse_pace(self.state["pace"]), pace
 

@@ -235,4 +235,4 @@ class ScriptLoops:
         return self._marks[0]
 
     def _gradient_marks(self) -> object:
-        return gradient_marks([p for exchange in self._exchanges for p in exchange.parameters])
+        return gradient_marks([p for exchange in self._exchanges for p in exchange.with_windows])

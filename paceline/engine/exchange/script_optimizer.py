@@ -14,7 +14,7 @@ from paceline.engine.exchange.replica import Replica
 from paceline.engine.exchange.spec import describe
 from paceline.paces import Pace
 from paceline.params import optimizers
-from paceline.params.table import trained_by
+from paceline.params.table import is_window, trained_by
 
 
 class ScriptOptimizer:
@@ -37,6 +37,8 @@ class ScriptOptimizer:
         ``backend``: of the process groups that average the gradients. Raises ConfigError."""
         self.optimizer = optimizer
         self.parameters: list[nn.Parameter] = [parameter for _, parameter in trained_by(optimizer)]
+        windows = [p for group in optimizer.param_groups for p in group["params"] if is_window(p)]
+        self.with_windows = self.parameters + windows  # also those of embeddings on row servers
         self.spec, self.stepped_by = describe(optimizer, names, with_rows, job, pace, backend=backend)
         self.inner: Inner | None = None  # takes local steps; None if each step is shared
         self._shows_state: RemovableHandle | None = None
@@ -65,7 +67,7 @@ class ScriptOptimizer:
             self._shows_state = self.optimizer.register_state_dict_pre_hook(lambda _: show())
 
     def forget_gradients(self) -> None:
-        for parameter in self.parameters:
+        for parameter in self.with_windows:
             parameter.grad = None
 
     # --- for checkpoints ---

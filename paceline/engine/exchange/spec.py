@@ -11,7 +11,7 @@ from paceline.errors import ConfigError
 from paceline.memory.slots import Spec
 from paceline.paces import Pace
 from paceline.params import optimizers, together, trial_steps
-from paceline.params.table import differences, is_remote, tabulate, trained_by
+from paceline.params.table import differences, is_remote, is_window, tabulate, trained_by
 
 _PARTS_PER_SERVER = 2
 _VALUES_PER_PART = 1 << 16  # for smaller parts, synchronization costs more than parallel updates gain
@@ -28,7 +28,7 @@ def describe(
 ) -> tuple[Spec, optim.Optimizer]:
     """Returns the spec for this optimizer's parameters, and the optimizer that updates the shared parameters. This is
     the user's, or an outer SGD at ``--pace local``. Raises ConfigError."""
-    if not trained_by(optimizer) and not any(is_remote(p) for group in optimizer.param_groups for p in group["params"]):
+    if not trained_by(optimizer) and not any(is_remote(p) or is_window(p) for p in optimizers.parameters_in(optimizer)):
         has_any = any(group["params"] for group in optimizer.param_groups)
         raise ConfigError(
             f"the optimizer has nothing to train: {'all its parameters are frozen' if has_any else 'no parameters'}",

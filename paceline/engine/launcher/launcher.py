@@ -24,6 +24,7 @@ from paceline.engine.launcher.interrupts import Interrupts
 from paceline.engine.launcher.last_checkpoint import LastCheckpoint
 from paceline.engine.launcher.memories import Memories
 from paceline.engine.launcher.resume_from import first_saved
+from paceline.engine.launcher.row_reports import RowReports
 from paceline.engine.launcher.run_processes import ZYGOTE, RunProcesses
 from paceline.engine.launcher.scale_answers import ScaleAnswers
 from paceline.engine.launcher.scale_requests import ScaleSocket
@@ -70,7 +71,7 @@ class Launcher:
         coordinator.parties = tuple(job.parties)
         self._coordinator, self._answers = coordinator, ScaleAnswers(job, coordinator)
         self._saver = Saver(Checkpoints(reports.directory, job.keep or 2), job.workers, reports.note, first_saved(job))
-        self._checks = ScriptChecks()
+        self._checks, self._rows = ScriptChecks(), RowReports(self._saver, setup.resume)
         self._stops = 0  # number of handled requests to stop the run
         self._abandoned = ""  # the reason given to ``abandon``
         self._failure: Failure | None = None  # the run's first failure
@@ -116,6 +117,7 @@ class Launcher:
                 self._control.close()
             self._processes.close()
             self._memories.close()
+            self._rows.close()
 
     def abandon(self, reason: str) -> None:
         """Ends the run as failed. Called by the thread that prints progress, if printing raises an error."""
@@ -130,6 +132,8 @@ class Launcher:
             else:
                 self._hear(whose)
         self._hear_zygote()
+        for report in self._rows:
+            self._take("launcher", 0, report)
         self._reports.show_steps()
         self._saver.turn(diverges=self._reports.diverges)
         if self._control is not None:
@@ -176,6 +180,8 @@ class Launcher:
                 pass
             case messages.CheckpointPart():
                 self._saver.add_part(rank, message, descriptors[0])
+            case messages.RowServers(told=told):
+                self._rows.serve(told)
             case messages.Kept(rank=newcomer):
                 self._processes.send(("worker", newcomer), message, descriptors)
                 for fd in descriptors:

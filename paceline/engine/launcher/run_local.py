@@ -34,7 +34,7 @@ from paceline.engine.launcher.recorder import new_directory
 from paceline.engine.launcher.run_files import begins_in, overwrite
 from paceline.engine.launcher.user_reports import RecordQueue, UserReports
 from paceline.engine.process import allocator
-from paceline.engine.process.program import GROUP, PARTIES, SERVERS, LaunchedFunction, Script
+from paceline.engine.process.program import GROUP, PARTIES, ROWS, SERVERS, LaunchedFunction, Script
 from paceline.engine.process.setup import Role, Setup, encode_job
 from paceline.memory import segment
 from paceline.memory.board import Board
@@ -84,8 +84,9 @@ def run_local(
     with interrupts.counted(), contextlib.ExitStack() as opened:  # Ctrl-C stops the workers, and raises nothing here
         with begins_in(directory):
             opened.enter_context(locked(directory))
-            for left in (SERVERS, PARTIES):  # folders left by the run that is resumed
+            for left in (SERVERS, PARTIES, ROWS):  # folders left by the run that is resumed
                 shutil.rmtree(directory / left, ignore_errors=True)
+            opened.callback(shutil.rmtree, directory / ROWS, ignore_errors=True)
             for address in directory.glob(f"{GROUP}*"):  # else process groups would read addresses of dead workers
                 address.unlink()
             (directory / "logs").mkdir(exist_ok=True)

@@ -23,7 +23,7 @@ import torch
 from torch.nn.utils import clip_grad
 
 from paceline.errors import ConfigError
-from paceline.params.table import is_remote
+from paceline.params.table import is_remote, is_window
 
 Tensors = torch.Tensor | Iterable[torch.Tensor]
 
@@ -155,10 +155,13 @@ def _norm_of_all(
     Raises ConfigError if a gradient belongs to no wrapped optimizer, RuntimeError if the norm must be finite and is
     not.
     """
-    chosen = [
-        bytes(id(p) in share.parameters and p.grad is not None for p in share.exchange.parameters) for share in shares
-    ]
-    found, given = sum(map(sum, chosen)), len(set(map(id, gradients)))
+    listed = [[p if id(p) in share.parameters else None for p in share.exchange.parameters] for share in shares]
+    # Row servers must get the same question from all workers, also from one that has not used a table.
+    chosen = [bytes(p is not None and (p.grad is not None or is_window(p)) for p in its) for its in listed]
+    found, given = (
+        sum(p is not None and p.grad is not None for its in listed for p in its),
+        len(set(map(id, gradients))),
+    )
     if found != given:
         raise ConfigError(
             f"clip_grad_norm_ got {given} gradients, but {given - found} of them belong to no wrapped optimizer",

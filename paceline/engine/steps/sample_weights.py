@@ -83,13 +83,13 @@ class Zeroing:
     def zeroed(self, exchange: int) -> None:
         self._before()
         self._tell(exchange, False)
-        self._marks[exchange] = gradient_marks(self._exchanges[exchange].parameters)
+        self._marks[exchange] = gradient_marks(self._exchanges[exchange].with_windows)
 
     def zeroed_in(self, model: nn.Module) -> None:
         """Called when a model's gradients were cleared. Ignores optimizers that have other parameters, too."""
         given = {id(parameter) for parameter in model.parameters()}
         for index, exchange in enumerate(self._exchanges):
-            if all(id(parameter) in given for parameter in exchange.parameters):
+            if all(id(parameter) in given for parameter in exchange.with_windows):
                 self.zeroed(index)
 
     def forget_zeroing(self, exchange: int) -> None:
@@ -100,5 +100,5 @@ class Zeroing:
         gradients, the last batch's gradient was cleared, too."""
         while self._marks:
             exchange, marks = self._marks.popitem()
-            if gradient_marks(self._exchanges[exchange].parameters) == marks:
+            if gradient_marks(self._exchanges[exchange].with_windows) == marks:
                 self._tell(exchange, True)

@@ -32,6 +32,7 @@ from paceline.engine.steps import leading_optimizer, one_hash
 from paceline.engine.steps.collectives import Collectives, Fetch
 from paceline.engine.steps.ending import FinalFile, Leave
 from paceline.engine.steps.place import waits_in
+from paceline.engine.worker.row_seat import RowSeat
 from paceline.engine.worker.seat_steps import SeatSteps
 from paceline.engine.worker.worker_sums import Summand, Sums
 from paceline.errors import warning
@@ -65,6 +66,8 @@ class LocalSeat(SeatSteps):
         self.leave: Callable[[dict[int, torch.Tensor]], None] | None = None
         self.closing = ExitStack()  # what to close when this worker has left the run
         self._sums: Sums | None = None
+        self.rows = RowSeat(context, self.exchanges)
+        self.saving.followed = self.rows.followed
 
     # --- sharing: each is a collective, called by all workers in the same order ---
 

@@ -23,6 +23,7 @@ from paceline.engine.checkpoint.keeping import Keeper
 from paceline.engine.epochs.script_loops import Decided
 from paceline.engine.exchange.script_optimizer import ScriptOptimizer
 from paceline.engine.steps.ending import FinalFile
+from paceline.engine.worker.row_seat import RowCalls
 from paceline.engine.worker.worker_sums import Summand
 from paceline.memory.sum_area import Numbers
 from paceline.protocol.batch_claims import Turn
@@ -64,6 +65,9 @@ class Seat(Protocol):
     @property
     def part(self) -> Part:
         """This worker's part of the data."""
+
+    @property
+    def rows(self) -> RowCalls: ...
 
     # --- what the run has decided ---
 
@@ -123,6 +127,9 @@ class Seat(Protocol):
         """Returns the sum over all workers."""
 
     # --- steps ---
+
+    def counts(self) -> bool:
+        """True if the script trains, and does not replay finished epochs. Joins the run first if necessary."""
 
     def may_step(self, index: int) -> bool:
         """Called before each step. Returns False if training is over, or the script replays finished epochs."""
@@ -199,14 +206,21 @@ class Seat(Protocol):
 
 
 class Follower:
-    """Updates parameters that are in another data owner's process. This base class does nothing."""
+    """Updates parameters that are in other processes: another data owner's, or row servers. This class does nothing."""
 
     def parameters(self, index: int) -> list[nn.Parameter]:
         """Returns the parameters of optimizer ``index`` that are in other processes."""
         return []
 
-    def stepping(self, index: int) -> None:
-        """Called before each step that uses this worker's gradients, when they are clipped."""
+    def sharing_again(self, index: int, optimizer: optim.Optimizer) -> None:
+        """Called when the script has changed which parameters an optimizer trains. Raises ConfigError."""
+
+    def measuring(self, index: int) -> None:
+        """Called before each norm of the averaged gradient."""
+
+    def send_gradients(self, index: int, *, void: bool) -> bool:
+        """Called before each step, when the gradients are clipped. Returns True if the step must not use them."""
+        return void
 
     def follow_step(self, index: int, averaged: dict[int, float]) -> None:
         """Called after each step. ``averaged``: worker -> weight of its gradient in the average."""

@@ -50,6 +50,8 @@ class Worker:
         self, optimizer: optim.Optimizer, names: dict[int, str], with_rows: set[int], *, replaces: int | None = None
     ) -> ScriptOptimizer:
         """As ``Seat.add_exchange``. Raises ConfigError, HostError."""
+        if replaces is not None:
+            self.follower.sharing_again(replaces, optimizer)
         exchange = self.collectives.add_exchange(optimizer, names, with_rows, replaces=replaces)
         if self.job.pace.averages_gradients:
             clipping.register(self)  # makes torch clip by the norm of the averaged gradient
@@ -113,6 +115,7 @@ class Worker:
             self._take_gradients(index)
         if self._turns is not None and not self._turns.finish_batch(void=void):
             return False
+        void = self.follower.send_gradients(index, void=void)
         is_applied = self.seat.step_optimizer(index, void=void)
         if self._turns is not None:
             self._turns.after_step()
@@ -128,14 +131,15 @@ class Worker:
             self._first_gradients.look(parameters)
         if self.job.clip is not None:  # at ``--pace sync``, this is the norm of the averaged gradient
             nn.utils.clip_grad_norm_([*parameters, *self.follower.parameters(index)], self.job.clip)
-        self.follower.stepping(index)
 
     def norm(self, exchange: Any, chosen: bytes, order: float) -> float:
         """Returns the norm of the averaged gradient. ``chosen``: a byte for each parameter, 1 if it counts."""
         self.loops.ahead.use()
         if self._turns is not None:
             return self._turns.norm(chosen, order)
-        return self.seat.norm(self.exchanges.index(exchange), chosen, order)
+        index = self.exchanges.index(exchange)
+        self.follower.measuring(index)
+        return self.seat.norm(index, chosen, order)
 
     def clipped(self, exchange: Any, factor: Tensor) -> None:
         """Called when the script has multiplied gradients by ``factor``."""

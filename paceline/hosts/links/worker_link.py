@@ -22,6 +22,7 @@ from paceline.protocol.hosts import mirrors, remote_messages
 Asked: TypeAlias = (
     remote_messages.Show
     | remote_messages.Keep
+    | remote_messages.KeepServedRows
     | remote_messages.Fill
     | remote_messages.Final
     | remote_messages.Where

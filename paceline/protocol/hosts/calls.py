@@ -198,6 +198,14 @@ class ProxyCalls(ProxyNotes, Protocol):
     def await_store(self, store: Number) -> None:
         """Waits until the worker's last gradients are applied to the store."""
 
+    # --- embeddings on row servers: see ``RowCalls`` (``engine/worker/row_seat.py``) ---
+
+    def agree(self, name: str, value: bytes) -> bytes: ...
+
+    def follow_steps(self, index: Number) -> Number: ...
+
+    def serve_rows(self, told: bytes) -> None: ...
+
     # --- epochs: ``loader`` is the index of the loader ---
 
     def wrap_loader(self, mark: int, size: Number) -> Number:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
 
+from paceline.protocol.applied_steps import RecentSteps
 from paceline.protocol.deals import Deal
 from paceline.protocol.hosts.calls import CALLS, NOTES, Call
 from paceline.protocol.hosts.mirrors import Brought, Close, Follow, RemoteMessage, SendAverage, SendOwn, Took
@@ -74,6 +75,13 @@ class Where(RemoteMessage, frozen=True, tag=56):
 
 class Final(RemoteMessage, frozen=True, tag=98):
     """Requests what the file of ``--leave`` has. Answer: Shown, with ``FinalWeights``."""
+
+
+class KeepServedRows(RemoteMessage, frozen=True, tag=99):
+    """Makes row servers keep their rows for a checkpoint, after these steps. Answer: Shown, with ``SavedRows``."""
+
+    checkpoint: Number
+    recent: dict[Number, RecentSteps]
 
 
 class FinalTensor(msgspec.Struct, frozen=True, array_like=True):
@@ -142,9 +150,10 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
     saves: bool = False  # a checkpoint is due after this batch
     awaits: dict[int, Await] = {}  # optimizer -> the new parameters to wait for, from servers on other hosts
     coded: list[int] = []  # optimizers whose new parameters were sent as compressed differences from the old
-    # worker -> weight of its gradient in the last average; only if ``--layout`` splits the model over processes
+    # worker -> weight of its gradient in the last average; only with ``--layout``, or embeddings on row servers
     averaged: dict[int, float] = {}
     numbers: list[dict[str, float]] = []  # after a step: what it has set in the optimizer's ``param_groups``, by group
+    recent: dict[int, RecentSteps] = {}  # optimizer with embeddings -> its steps since the last answer
 
 
 class Answer(RemoteMessage, frozen=True, tag=3):
@@ -176,5 +185,7 @@ class Terminated(RemoteMessage, frozen=True, tag=68):
 
 
 FromWorker: TypeAlias = Ask | Took | Shown | Printed | IdleReport | Terminated
-FromProxy: TypeAlias = Answer | RunEnded | Show | Keep | Fill | Final | Where | SendAverage | SendOwn | Close
+FromProxy: TypeAlias = (
+    Answer | RunEnded | Show | Keep | KeepServedRows | Fill | Final | Where | SendAverage | SendOwn | Close
+)
 Any_: TypeAlias = TensorPiece | Letter | FromWorker | FromProxy

@@ -18,7 +18,7 @@ ASKED: list[Asked] = [
     remote_messages.Fill(),
     remote_messages.Final(),
     remote_messages.Where(),
-    remote_messages.Final(),
+    remote_messages.KeepServedRows(1, {}),
     mirrors.SendAverage(0, 1, [1.0]),
     mirrors.SendOwn(0),
     mirrors.Close(0, Follow(1, 0, [], b"")),

@@ -34,6 +34,7 @@ WIRE: list[tuple[Any, list[Any]]] = [
     (messages.Interrupt(2), [33, 2]),
     (messages.LongMessage(70_000), [36, 70_000]),
     (messages.Joined(2), [40, 2]),
+    (messages.RowServers(b"x"), [61, b"x"]),
     (messages.Scale(4, 2), [41, 4, 2]),
     (messages.Scaled(("t",), "K", "w", "y", "f"), [42, ["t"], "K", "w", "y", "f"]),
     (messages.AdoptWorker(b"s"), [44, b"s"]),

@@ -1,0 +1,191 @@
+"""The *keeper* of a host's row servers: forks them, forks another if one is killed, and ends with the launcher.
+
+    a worker --starts--> keeper --forks--> row servers <--requests-- workers, launcher
+                           ^--connection, for the whole run-- launcher
+
+The keeper holds the servers' listening sockets, so a request waits while a server is replaced. It deletes the rows when
+it ends; what outlives a run is its checkpoints.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import select
+import shutil
+import signal
+import socket
+import stat
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, NoReturn
+
+import msgspec
+
+from paceline.embeddings.servers import row_sockets
+from paceline.engine.process import lazy_dynamo
+from paceline.engine.process.kernel_attributes import die_with, name_process
+from paceline.engine.process.script_signals import SENT_BEFORE_THE_END
+from paceline.protocol.coordinator import how_ended
+
+if TYPE_CHECKING:
+    from paceline.embeddings.servers.row_server import RowServer, Snapshots
+
+MODULE = "paceline.embeddings.servers.keeper"
+NOT_NEEDED = b"no"  # follows the order if another worker has started this host's keeper
+_PREFIX = "paceline-rows-"
+_LAUNCHER_S = 300.0  # time limit for the launcher's connection, which comes when all hosts have a keeper
+_STRANGERS = 64  # connections that may be in the handshake at once
+_SHORT_LIFE_S = 0.05
+
+
+class KeeperOrder(msgspec.Struct, frozen=True):
+    """The first line of a keeper's standard input. ``own``, ``servers``: file descriptors of listening sockets."""
+
+    key: bytes
+    run: str
+    own: list[int]
+    servers: dict[int, list[int]]
+
+
+def main() -> NoReturn:
+    if os.fork():  # the worker that has started this process may be killed, with its children
+        os._exit(0)
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *SENT_BEFORE_THE_END):  # a checkpoint comes first
+        signal.signal(number, signal.SIG_IGN)
+    order = msgspec.json.decode(sys.stdin.buffer.readline(), type=KeeperOrder)
+    if sys.stdin.buffer.readline().strip() == NOT_NEEDED:
+        os._exit(0)
+    name_process("paceline:keeper", [order.run])
+    ServerKeeper(order).run()
+    os._exit(0)  # sys.exit() would take 0.25 s, as torch is imported
+
+
+class ServerKeeper:
+    def __init__(self, order: KeeperOrder) -> None:
+        self._order, self._own = order, [socket.socket(fileno=one) for one in order.own]
+        self._listening = {number: [socket.socket(fileno=one) for one in its] for number, its in order.servers.items()}
+        self._servers = dict[int, tuple[int, float]]()  # process ID -> the server's number, and when it was forked
+        self._launcher: socket.socket | None = None
+
+    def run(self) -> None:
+        """Blocks until the run has ended, and its files are deleted."""
+        lazy_dynamo.put_off()
+        from paceline.embeddings.servers import row_server  # noqa: F401  imports torch once, for all servers
+        from paceline.memory.disk_tensors import folder_on_disk
+
+        self._launcher = self._await_launcher()
+        if self._launcher is None:
+            return
+        try:
+            self._folder = _new_folder(Path(folder_on_disk()))
+        except OSError as error:
+            self._tell(f"cannot make a folder for rows in {folder_on_disk()}: {error.strerror}")
+            return
+        woken, wakes = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        signal.set_wakeup_fd(wakes, warn_on_full_buffer=False)
+        try:
+            for number in self._listening:
+                self._fork(number)
+            while self._launcher.fileno() not in _readable([self._launcher.fileno(), woken]):
+                os.read(woken, 4096)
+                self._replace_servers()
+        finally:
+            for pid in self._servers:
+                os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, 0)
+            shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _await_launcher(self) -> socket.socket | None:
+        until_s, listening = time.monotonic() + _LAUNCHER_S, {sock.fileno(): sock for sock in self._own}
+        while (left_s := until_s - time.monotonic()) > 0:
+            for ready in _readable([*listening], left_s):
+                with suppress(OSError):
+                    return row_sockets.admit(listening[ready].accept()[0], self._order.key)
+        return None
+
+    def _fork(self, number: int) -> None:
+        assert self._launcher is not None
+        keeper = os.getpid()
+        if pid := os.fork():
+            self._servers[pid] = number, time.monotonic()
+            return
+        try:
+            die_with(keeper)
+            name_process(f"paceline:r{number}", [self._order.run])
+            os.close(self._launcher.detach())
+            serve(number, self._folder / str(number), self._listening[number], self._order.key)
+        finally:
+            os._exit(1)
+
+    def _replace_servers(self) -> None:
+        while (found := os.waitpid(-1, os.WNOHANG | os.WUNTRACED))[0]:
+            pid, status = found
+            if os.WIFSTOPPED(status):
+                os.kill(pid, signal.SIGKILL)
+                continue
+            number, forked_s = self._servers.pop(pid)
+            self._tell(f"row server {number} {how_ended(os.waitstatus_to_exitcode(status))}; another takes its place")
+            time.sleep(max(forked_s + _SHORT_LIFE_S - time.monotonic(), 0.0))
+            self._fork(number)
+
+    def _tell(self, text: str) -> None:
+        assert self._launcher is not None
+        with suppress(OSError):
+            row_sockets.send_message(self._launcher, text.encode())
+
+
+def serve(number: int, folder: Path, listening: Sequence[socket.socket], key: bytes) -> NoReturn:
+    """Is row server ``number``: answers each connection in a thread of its own."""
+    from paceline.embeddings.servers.row_server import RowServer
+
+    folder.mkdir(exist_ok=True)
+    server, strangers = RowServer(number, folder), threading.Semaphore(_STRANGERS)
+    by_descriptor: Mapping[int, socket.socket] = {sock.fileno(): sock for sock in listening}
+    while True:
+        for ready in _readable([*by_descriptor]):
+            with suppress(OSError):
+                sock = by_descriptor[ready].accept()[0]
+                strangers.acquire()
+                threading.Thread(target=_answer, args=(server, sock, key, strangers.release), daemon=True).start()
+
+
+def _answer(server: RowServer, sock: socket.socket, key: bytes, admitted: Callable[[], None]) -> None:
+    own: Snapshots = {}
+    with suppress(OSError):
+        try:
+            sock = row_sockets.admit(sock, key)
+        finally:
+            admitted()
+        with sock:
+            while True:
+                row_sockets.send_message(sock, server.answer(row_sockets.receive_message(sock), own))
+    server.release(own)
+
+
+def _readable(descriptors: Sequence[int], timeout_s: float | None = None) -> list[int]:
+    poll = select.poll()  # select.select() fails for file descriptors above 1023
+    for descriptor in descriptors:
+        poll.register(descriptor, select.POLLIN)
+    return [descriptor for descriptor, _ in poll.poll(None if timeout_s is None else 1000 * timeout_s)]
+
+
+def _new_folder(parent: Path) -> Path:
+    """Makes a folder that is locked while this process lives. First deletes those of keepers that were killed."""
+    for old in parent.glob(f"{_PREFIX}*"):
+        with suppress(OSError):
+            status = old.lstat()
+            if status.st_uid == os.geteuid() and stat.S_ISDIR(status.st_mode):
+                with (old / "lock").open("rb") as lock:
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    shutil.rmtree(old)
+    folder = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
+    fcntl.flock(os.open(folder / "new", os.O_CREAT | os.O_RDWR, 0o600), fcntl.LOCK_EX)
+    (folder / "new").rename(folder / "lock")
+    return folder

@@ -1,0 +1,23 @@
+"""Converts between tensors and the bytes in the messages of row servers."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from paceline.embeddings.servers.row_messages import Bytes
+from paceline.errors import ConfigError
+
+
+def bytes_of(tensor: Tensor) -> Bytes:
+    """Returns a view if the tensor is contiguous."""
+    return tensor.contiguous().view(-1).view(torch.uint8).numpy().data if tensor.numel() else b""
+
+
+def tensor_of(data: Bytes, dtype: torch.dtype, *shape: int) -> Tensor:
+    """Returns a view of ``data``; without ``shape``, a vector. Raises ConfigError if the size does not fit."""
+    try:
+        flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype)
+        return flat.view(shape) if shape else flat
+    except (ValueError, RuntimeError):
+        raise ConfigError(f"received {len(data)} bytes for rows; expected {dtype} of shape {list(shape)}") from None

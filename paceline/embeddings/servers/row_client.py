@@ -1,0 +1,162 @@
+"""Sends requests to all row servers, and sends them again if a server was killed. Needs no torch."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, TypeVar
+
+import msgspec
+import numpy as np
+
+from paceline.embeddings.servers import row_messages, row_sockets
+from paceline.embeddings.servers.row_messages import RowAddress, RowOrder, RowRequest
+from paceline.embeddings.table_spec import owners
+from paceline.errors import HostError
+from paceline.protocol.applied_steps import RecentSteps
+
+T = TypeVar("T")
+Records = np.ndarray[Any, np.dtype[np.uint8]]  # [rows, bytes of a record]; a record begins with its id
+
+PIECE_BYTES = 4 << 20  # of records in one message
+_START_S = 180.0  # a slow machine imports torch in a minute
+_LOST_S = 60.0  # the launcher notices a lost machine earlier, and ends the run
+_TRIES = 30
+_AGAIN_S = 0.2
+_ANSWERS: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(row_messages.RowAnswer)
+
+
+class RowClient:
+    """Not thread-safe. A forked process gets connections of its own. The methods raise the server's error, or
+    HostError."""
+
+    def __init__(self, addresses: Sequence[RowAddress], key: bytes) -> None:
+        self._addresses, self._key, self._pid = addresses, key, os.getpid()
+        self._sockets = dict[int, socket.socket]()
+        self._unread = set[int]()  # servers that will send an answer before they take the next request
+        self.recent: Mapping[int, RecentSteps] = {}  # sent with each request
+
+    def __len__(self) -> int:
+        return len(self._addresses)
+
+    def ask_each(self, orders: Mapping[int, RowOrder], kind: type[T]) -> dict[int, T]:
+        """Sends each of these servers its order, and returns their answers, which must be of this ``kind``."""
+        requests = {server: self._encoded(order) for server, order in orders.items()}
+        sent = {server for server, request in requests.items() if self._try_to_send(server, request)}
+        return {server: self._answer(server, request, kind, server in sent) for server, request in requests.items()}
+
+    def ask_all(self, order: RowOrder, kind: type[T]) -> list[T]:
+        return [*self.ask_each(dict.fromkeys(range(len(self)), order), kind).values()]
+
+    def announce_steps(self) -> None:
+        """Lets the servers apply ``recent`` now. Does not wait; the next request repeats these steps."""
+        request = self._encoded(None)
+        for server in range(len(self)):
+            self._try_to_send(server, request)
+
+    def snapshot(
+        self, server: int, table: int, checkpoint: int | None = None
+    ) -> tuple[row_messages.SnapshotHead, Iterator[Records]]:
+        """Returns a server's part of a table, as it is now or was for this checkpoint. One at a time for each table."""
+        head = self.ask_each({server: row_messages.BeginSnapshot(table, checkpoint)}, row_messages.SnapshotHead)[server]
+
+        def pieces() -> Iterator[Records]:
+            order, left_bytes = {server: row_messages.TakeRecords(table)}, head.rows * head.record_bytes
+            while records := self.ask_each(order, row_messages.TakenRecords)[server].records:
+                left_bytes -= len(records)
+                if left_bytes < 0 or len(records) % head.record_bytes:
+                    break
+                yield np.frombuffer(records, np.uint8).reshape(-1, head.record_bytes)
+            if left_bytes:
+                raise HostError(f"row server {server} has sent another number of rows than it has announced")
+
+        return head, pieces()
+
+    def restore(self, table: int, head: bytes, pieces: Iterable[Records]) -> None:
+        """Divides the records of a snapshot among the servers."""
+        self.ask_all(row_messages.RestoreRecords(table, head, 8, b""), row_messages.Acknowledged)
+        for records in pieces:
+            whose = owners(records[:, :8].copy().view(np.int64)[:, 0], len(self))
+            parts = {server: records[whose == server] for server in range(len(self))}
+            orders = {
+                server: row_messages.RestoreRecords(table, head, records.shape[1], part.data)
+                for server, part in parts.items()
+                if len(part)
+            }
+            self.ask_each(orders, row_messages.Acknowledged)
+
+    def close(self) -> None:
+        for server in [*self._sockets]:
+            self._hang_up(server)
+
+    def _encoded(self, order: RowOrder | None) -> bytes:
+        return msgspec.msgpack.encode(RowRequest(dict(self.recent), order))
+
+    def _try_to_send(self, server: int, request: bytes) -> bool:
+        try:
+            self._send(server, request)
+        except OSError:
+            self._hang_up(server)
+        return server in self._unread
+
+    def _send(self, server: int, request: bytes) -> None:
+        if self._pid != os.getpid():
+            self._pid = os.getpid()
+            self.close()
+        if server in self._unread:
+            self._receive(server)
+        if server not in self._sockets:
+            self._sockets[server] = row_sockets.connect(self._addresses[server], self._key, _START_S)
+        try:
+            row_sockets.send_message(self._sockets[server], request)
+        except BaseException:  # also Ctrl-C: half a message is of no use
+            self._hang_up(server)
+            raise
+        self._unread.add(server)
+
+    def _receive(self, server: int) -> bytearray:
+        try:
+            return row_sockets.receive_message(self._sockets[server])
+        except BaseException:
+            self._hang_up(server)
+            raise
+        finally:
+            self._unread.discard(server)
+
+    def _answer(self, server: int, request: bytes, kind: type[T], is_sent: bool) -> T:
+        began_s, tries = time.monotonic(), 0
+        while True:
+            try:
+                if not is_sent:
+                    self._send(server, request)
+                return _checked(server, self._receive(server), kind)
+            except OSError as error:
+                is_sent, tries = False, tries + 1
+                if tries > _TRIES and time.monotonic() > began_s + _LOST_S:
+                    raise HostError(
+                        f"row server {server} does not answer: {error.strerror or error}",
+                        why="a firewall is in the way, or the server is killed whenever it gets this request",
+                        fix="open all ports between the machines; see whether memory is short there: dmesg | tail",
+                    ) from None
+                time.sleep(_AGAIN_S * (tries > 3))
+
+    def _hang_up(self, server: int) -> None:
+        self._unread.discard(server)
+        if (sock := self._sockets.pop(server, None)) is not None:
+            with suppress(OSError):
+                sock.close()
+
+
+def _checked(server: int, data: bytearray, kind: type[T]) -> T:
+    try:
+        answer = _ANSWERS.decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise HostError(f"row server {server} has sent an invalid answer: {error}") from None
+    if isinstance(answer, row_messages.RequestFailed):
+        raise answer.failure.as_error()
+    if not isinstance(answer, kind):
+        raise HostError(f"row server {server} has sent {type(answer).__name__} in place of {kind.__name__}")
+    return answer

@@ -1,0 +1,171 @@
+"""Reads the rows of a worker's embeddings from the row servers: at a lookup, or while the batch before it computes.
+
+Rows that came early may be a step old. The first lookup of their batch asks for those that have changed since, of all
+tables in one request. So the result is the same as without reading ahead.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor
+
+from paceline.embeddings.servers import row_messages as said
+from paceline.embeddings.servers.row_arrays import bytes_of, tensor_of
+from paceline.embeddings.servers.row_client import Records, RowClient
+from paceline.embeddings.table_spec import TableSpec, owners
+from paceline.errors import ConfigError, HostError, PacelineError
+from paceline.params.table import DTYPES
+from paceline.protocol.applied_steps import RecentSteps
+
+Places = Tensor | slice  # of a server's ids among all
+_BATCHES = 3  # how many may have rows before the script gets them
+
+
+def places_by_server(ids: Tensor, servers: int) -> list[Places]:
+    if servers == 1:
+        return [slice(None)]
+    whose = owners(ids.numpy(), servers)
+    return [torch.from_numpy((whose == server).nonzero()[0]) for server in range(servers)]
+
+
+class FetchedRows:
+    """The rows of some ids of one table. ``ids``: unique and sorted."""
+
+    def __init__(self, spec: TableSpec, ids: Tensor, servers: int) -> None:
+        self.ids, self.places = ids, places_by_server(ids, servers)
+        self.values = torch.empty(len(ids), spec.width, dtype=DTYPES[spec.dtype])
+        self.rare = torch.empty(len(ids), dtype=torch.bool) if spec.admit > 1 else None
+        self.steps: list[int | None] = [None] * servers  # how many the table had taken on each; None: not read yet
+
+    def take(self, server: int, found: said.AnsweredRows) -> None:
+        places, count = self.places[server], len(self.ids[self.places[server]])
+        if self.steps[server] is not None:
+            changed = tensor_of(found.changed, torch.bool, count).nonzero().view(-1)
+            places, count = changed if isinstance(places, slice) else places[changed], len(changed)
+        _put(self.values, places, tensor_of(found.values, self.values.dtype, count, self.values.shape[1]))
+        if self.rare is not None:
+            _put(self.rare, places, tensor_of(found.rare, torch.bool, count))
+        self.steps[server] = found.steps
+
+    def copy_of(self, ids: Tensor) -> tuple[Tensor, Tensor | None] | None:
+        """Returns the values and the mask of rare ids; None unless all ``ids`` are here."""
+        if torch.equal(ids, self.ids):
+            return self.values.clone(), None if self.rare is None else self.rare.clone()
+        if not len(self.ids):
+            return None
+        places = torch.searchsorted(self.ids, ids).clamp_(max=len(self.ids) - 1)
+        if not torch.equal(self.ids[places], ids):
+            return None
+        return self.values.index_select(0, places), None if self.rare is None else self.rare[places]
+
+
+@dataclass
+class _BatchRows:
+    tables: dict[int, FetchedRows]
+    recent: Mapping[int, RecentSteps]  # the steps that the rows include
+
+
+class RowReader:
+    """``client``: for the script's thread. ``early``: for another thread. ``update`` sets ``client.recent``."""
+
+    def __init__(self, client: RowClient, early: RowClient, update: Callable[[], None]) -> None:
+        self.client, self._early, self.update = client, early, update
+        self.specs = list[TableSpec]()  # by table
+        self._thread, self._pid = ThreadPoolExecutor(1, "paceline-rows"), os.getpid()
+        self._coming = dict[int, Future[_BatchRows]]()  # by the ``id`` of a batch
+        self._current: Future[_BatchRows] | None = None
+
+    def read_ahead(self, batch: Any, ids: Mapping[int, Tensor]) -> None:
+        """Begins to read the rows that the script will probably look up with ``batch``. ``ids``: by table."""
+        if ids and self._pid == os.getpid():
+            self.update()
+            with suppress(RuntimeError):  # Python starts no work in threads once the main thread has ended
+                self._coming[id(batch)] = self._thread.submit(self._read_early, ids, self.client.recent)
+            if len(self._coming) > _BATCHES:
+                self._coming.pop(next(iter(self._coming))).cancel()
+
+    def begin_batch(self, batch: Any) -> None:
+        self._current = self._coming.pop(id(batch), None)
+
+    def read(self, table: int, ids: Tensor) -> tuple[Tensor, Tensor | None]:
+        self.update()
+        batch = self._batch()
+        if batch is not None and table in batch.tables:
+            if batch.recent != self.client.recent:
+                _fetch(self.client, batch.tables)
+                batch.recent = self.client.recent
+            if (found := batch.tables[table].copy_of(ids)) is not None:
+                return found
+        rows = FetchedRows(self.specs[table], ids, len(self.client))
+        _fetch(self.client, {table: rows})
+        return rows.values, rows.rare
+
+    def _batch(self) -> _BatchRows | None:
+        if self._current is None or self._pid != os.getpid():  # a forked process lacks the thread
+            return None
+        try:
+            return self._current.result()
+        except PacelineError:  # the lookup asks again, and raises it
+            self._current = None
+            return None
+
+    def _read_early(self, ids: Mapping[int, Tensor], recent: Mapping[int, RecentSteps]) -> _BatchRows:
+        self._early.recent = recent
+        tables = {table: FetchedRows(self.specs[table], its, len(self._early)) for table, its in ids.items()}
+        _fetch(self._early, tables)
+        return _BatchRows(tables, recent)
+
+
+class ServedRows:
+    """The ``RowSource`` of an embedding whose rows are on the servers."""
+
+    def __init__(self, reader: RowReader, table: int) -> None:
+        self._reader, self._table, self.spec = reader, table, reader.specs[table]
+
+    def __len__(self) -> int:
+        self._reader.update()
+        return sum(one.rows for one in self._reader.client.ask_all(said.TableStatus(self._table), said.TableStatus))
+
+    def __reduce_ex__(self, protocol: Any) -> NoReturn:
+        raise ConfigError(
+            "an Embedding cannot be copied or pickled: its rows are on the row servers",
+            fix="load its state_dict() into a new module",
+        )
+
+    def read(self, ids: Tensor) -> tuple[Tensor, Tensor | None]:
+        return self._reader.read(self._table, ids)
+
+    def parts(self) -> Iterator[tuple[bytes, Iterator[Records]]]:
+        self._reader.update()
+        client = self._reader.client
+        snapshots = [client.snapshot(server, self._table) for server in range(len(client))]
+        return ((head.head, records) for head, records in snapshots)
+
+
+def _fetch(client: RowClient, tables: Mapping[int, FetchedRows]) -> None:
+    """Reads these rows, or those that have changed since they were read."""
+    orders = {
+        server: said.ReadRows(
+            [said.WantedRows(t, bytes_of(one.ids[one.places[server]]), one.steps[server]) for t, one in tables.items()]
+        )
+        for server in range(len(client))
+    }
+    for server, answer in client.ask_each(orders, said.RowsRead).items():
+        if len(answer.parts) != len(tables):
+            raise HostError(f"row server {server} has sent rows of {len(answer.parts)} tables, not of {len(tables)}")
+        for rows, found in zip(tables.values(), answer.parts, strict=True):
+            rows.take(server, found)
+
+
+def _put(target: Tensor, places: Places, values: Tensor) -> None:
+    if isinstance(places, slice):
+        target.copy_(values)
+    else:
+        target.index_copy_(0, places, values)

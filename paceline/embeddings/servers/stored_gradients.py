@@ -1,0 +1,55 @@
+"""Keeps the gradients that workers have sent to a row server, in files that outlive the server's process."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import msgspec
+
+from paceline.embeddings.servers.row_messages import RowRequest, StoreGradients
+from paceline.errors import ConfigError, HostError
+
+_REQUESTS = msgspec.msgpack.Decoder(RowRequest)
+
+
+class StoredGradients:
+    """A file for each optimizer, worker and slot, with the last request. A file that was half written when the server
+    was killed is never used: its request had no answer, so that gradient counts only if the worker sends it again."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._orders = dict[tuple[int, int, int], StoreGradients]()
+        self._deaths = dict[int, int]()  # by worker: of the newest process that has sent a gradient
+
+    def put(self, order: StoreGradients, request: bytearray) -> None:
+        """``request``: the encoded request with this order. Raises HostError."""
+        if order.deaths < self._deaths.get(order.worker, 0):  # it was cut off, and has not noticed yet
+            raise HostError(f"another process has taken the place of worker {order.worker}")
+        self._deaths[order.worker] = order.deaths
+        place = order.optimizer, order.worker, order.slot
+        try:
+            with open(os.open(self._path(*place), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600), "wb") as file:
+                file.write(len(request).to_bytes(8, "little"))
+                file.write(request)
+        except OSError as error:
+            what = f"{self._folder} has no room for a gradient: {error.strerror}"
+            raise HostError(what, fix="free some space there, or set TMPDIR to a larger disk") from None
+        self._orders[place] = order
+
+    def get(self, optimizer: int, worker: int, slot: int) -> StoreGradients:
+        """Raises ConfigError if the worker has sent nothing."""
+        place = optimizer, worker, slot
+        if place not in self._orders:
+            try:
+                with self._path(*place).open("rb") as file:
+                    order = _REQUESTS.decode(file.read(int.from_bytes(file.read(8), "little"))).order
+            except (OSError, msgspec.DecodeError):
+                order = None
+            if not isinstance(order, StoreGradients):
+                raise ConfigError(f"a step counts the gradient of worker {worker}, which has sent none for the rows")
+            self._orders[place] = order
+        return self._orders[place]
+
+    def _path(self, optimizer: int, worker: int, slot: int) -> Path:
+        return self._folder / f"gradient-{optimizer}-{worker}-{slot}"

@@ -1,0 +1,303 @@
+"""Moves a worker's embeddings to the row servers when the script wraps their optimizer, and sends their gradients."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+import torch
+from torch import Tensor, nn, optim
+
+from paceline.config import Job
+from paceline.embeddings.batch_ids import BatchIds
+from paceline.embeddings.local_rows import LocalRows
+from paceline.embeddings.row_store import RowGradient, check_optimizer
+from paceline.embeddings.servers import row_messages as said
+from paceline.embeddings.servers import server_start
+from paceline.embeddings.servers.row_arrays import bytes_of
+from paceline.embeddings.servers.row_client import RowClient
+from paceline.embeddings.servers.served_rows import RowReader, ServedRows, places_by_server
+from paceline.embeddings.window_steps import Window, save_rows_with, trainable_windows
+from paceline.engine.checkpoint.saved_rows import SavedRows
+from paceline.engine.steps import clipping
+from paceline.engine.worker.seat import Follower
+from paceline.engine.worker.worker import Worker
+from paceline.errors import ConfigError, warning
+from paceline.params import optimizers
+from paceline.params.table import DTYPES, names_of
+from paceline.protocol.applied_steps import RecentSteps
+
+T = TypeVar("T")
+
+
+@dataclass
+class _WrappedTable:
+    number: int
+    name: str
+    window: Window
+    rows: ServedRows
+
+
+@dataclass
+class _OptimizerTables:
+    """The embeddings of wrapped optimizer ``index``."""
+
+    index: int
+    optimizer: optim.Optimizer
+    tables: list[_WrappedTable] = field(default_factory=list)
+    norms: int = 0  # how often their gradients were sent for a norm in this step
+    is_measured: bool = False  # True from then until the script gets their norm
+
+    @property
+    def parameters(self) -> list[Any]:
+        return [table.window.weight for table in self.tables]
+
+
+class WorkerTables(Follower):
+    """``address``: this host's, for other hosts; empty if the run has only this one. Raises ConfigError if the run's
+    options do not work with embeddings."""
+
+    def __init__(self, worker: Worker, address: str) -> None:
+        check_job(worker.job)
+        self._worker, self._seat, self._address, self._pid = worker, worker.seat, address, os.getpid()
+        self._optimizers = dict[int, _OptimizerTables]()
+        self._tables = list[_WrappedTable]()
+        self._ids, self._deaths, self._has_warned = BatchIds(), 0, False
+        self._reader: RowReader | None = None
+        worker.follower, worker.seat.keeper.rows = self, self._keep_snapshots
+        server_start.name_host(self._seat.rows, worker.rank)
+
+    # --- run.wrap ---
+
+    def wrap(self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]) -> Callable[[], None]:
+        """Called before the optimizer is wrapped, which clears its state. Returns a function to call when
+        ``worker.exchanges[index]`` exists. Raises ConfigError."""
+        check_optimizer(type(optimizer))
+        for window in trainable_windows(optimizer):
+            if any(window is table.window for table in self._tables):
+                raise ConfigError(
+                    "two wrapped optimizers have the same Embedding; its rows have the state of one",
+                    fix="give the Embedding's parameters to one optimizer, and change its param_groups when needed",
+                )
+            if isinstance(window.rows, LocalRows):
+                window.rows.adopt_state(optimizer, window.weight)
+        save_rows_with(optimizer)
+        return partial(self._serve, optimizer, index, models)
+
+    def _serve(self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]) -> None:
+        """Moves the embeddings of wrapped optimizer ``index`` to the servers. Blocks until these have all rows of the
+        checkpoint, or else those that worker 0 has loaded. Raises ConfigError, HostError."""
+        reader, own = self._connect(), _OptimizerTables(index, optimizer)
+        self._deaths = self._seat.rows.follow_steps(index)
+        for number, window in enumerate(trainable_windows(optimizer), len(self._tables)):
+            reader.specs.append(window.rows.spec)
+            name = names_of([window.weight], models).get(id(window.weight), f"table {number}")
+            own.tables.append(_WrappedTable(number, name, window, ServedRows(reader, number)))
+        self._optimizers[index], self._tables = own, self._tables + own.tables
+        self._update()
+        steps = reader.client.recent[index].number
+        for table in own.tables:
+            order = said.OpenTable(table.number, table.name, table.rows.spec, index, steps)
+            reader.client.ask_all(order, said.TableStatus)
+        self._tell_launcher()
+        for table in own.tables:
+            self._fill(table, reader.client)
+            table.window.rows, table.window.on_lookup = table.rows, partial(self._ids.note_lookup, table.number)
+        if self._worker.rank == 0 and not self._deaths:
+            names = ", ".join(table.name.removesuffix(".weight") for table in own.tables)
+            self._seat.tell(f"{names}: on {len(reader.client)} row server{'s' * (len(reader.client) > 1)}", "rows")
+        if self._worker.job.pace.averages_gradients:
+            clipping.register(self)
+
+    def _tell_launcher(self) -> None:
+        tables = [(table.name, own.index) for own in self._optimizers.values() for table in own.tables]
+        self._seat.rows.serve_rows(msgspec.msgpack.encode(said.ServedTables(self._key, self._keepers, tables)))
+
+    def _connect(self) -> RowReader:
+        if self._reader is None:
+            seat = self._seat
+            self._key, self._keepers = server_start.find_servers(
+                seat.rows, seat.job, seat.directory.name, self._address
+            )
+            addresses = said.server_addresses(self._keepers)
+            self._reader = RowReader(RowClient(addresses, self._key), RowClient(addresses, self._key), self._update)
+            self._tell_launcher()  # the keepers wait for it before they start servers
+        return self._reader
+
+    def _fill(self, table: _WrappedTable, client: RowClient) -> None:
+        while True:
+            state = min(one.state for one in client.ask_all(said.TableStatus(table.number), said.TableStatus))
+            if state == said.FILLED:
+                return
+            self._seat.rows.agree("plan", b"")  # learns which worker is the first now, and whether the run has ended
+            if state == said.EMPTY and self._seat.is_first:
+                for head, records in table.window.rows.parts():
+                    client.restore(table.number, head, records)
+                client.ask_all(said.TableStatus(table.number, said.FILLED), said.TableStatus)
+            else:
+                time.sleep(server_start.LOOK_S)
+
+    def sharing_again(self, index: int, optimizer: optim.Optimizer) -> None:
+        before = self._optimizers[index].parameters if index in self._optimizers else []
+        is_same = {id(window.weight) for window in trainable_windows(optimizer)} == set(map(id, before))
+        if not is_same or (before and not self._worker.job.pace.averages_gradients):
+            raise ConfigError(
+                "the parameters of an optimizer with an Embedding have changed after run.wrap",
+                fix="give the Embeddings an optimizer of their own",
+            )
+
+    # --- batches ---
+
+    def read_ahead(self, batch: Any) -> None:
+        if self._reader is not None:
+            self._reader.read_ahead(batch, self._ids.guess(batch))
+
+    def see(self, batch: T) -> T:
+        if self._reader is not None:
+            self._ids.note_batch(batch)
+            self._reader.begin_batch(batch)
+        return batch
+
+    # --- steps ---
+
+    @property
+    def _client(self) -> RowClient:
+        assert self._reader is not None
+        return self._reader.client
+
+    def _update(self) -> None:
+        """Makes the next requests name the steps that the run has taken since the last call."""
+        if self._pid == os.getpid():  # a copy of the script takes no steps
+            self._note({index: self._seat.rows.new_steps(index) for index in self._optimizers})
+
+    def _note(self, newer: dict[int, RecentSteps]) -> None:
+        job, known = self._worker.job, self._client.recent
+        most = 1 if job.pace.meets_in_rounds else job.places
+        self._client.recent = {i: known.get(i, RecentSteps()).followed_by(new, most) for i, new in newer.items()}
+
+    def parameters(self, index: int) -> list[nn.Parameter]:
+        return self._optimizers[index].parameters if index in self._optimizers else []
+
+    def send_gradients(self, index: int, *, void: bool) -> bool:
+        if (own := self._optimizers.get(index)) is None:
+            return void
+        own.norms, own.is_measured = 0, False
+        if self._send(own, said.FOR_STEP, void=void) or self._spoil_dense(index):
+            return void
+        if not self._has_warned:
+            self._has_warned = True
+            what = f"worker {self._worker.rank}: gradients of embeddings that are not finite are dropped"
+            self._seat.tell(warning(what, why=f"the first was in step {self._seat.step_number + 1}"))
+        return True
+
+    def follow_step(self, index: int, averaged: dict[int, float]) -> None:
+        if (own := self._optimizers.get(index)) is not None:
+            for table in own.tables:
+                table.window.stepped()
+            self._update()
+            self._client.announce_steps()
+
+    def _send(self, own: _OptimizerTables, slot: int, *, void: bool = False) -> bool:
+        """Blocks until all servers have stored the gradients. Returns whether these are finite."""
+        self._update()
+        parts = [list[said.TableGradient]() for _ in range(len(self._client))]
+        groups, is_finite = optimizers.settings(own.optimizer), True
+        places = {id(p): place for place, group in enumerate(own.optimizer.param_groups) for p in group["params"]}
+        for table in own.tables:
+            if table.window.rows is not table.rows:
+                raise ConfigError(
+                    f"the script trains {table.name} after it has loaded rows into it",
+                    why="after run.wrap, loaded rows stay on this worker, for an evaluation",
+                    fix="call model.load_state_dict(...) before run.wrap",
+                )
+            if not void and (gradient := table.window.gradient()) is not None:
+                is_finite = is_finite and bool(gradient.values.sum(dtype=torch.float64).isfinite())
+                settings = optimizers.encode([groups[places[id(table.window.weight)]]])
+                for its, part in zip(parts, _divided(table, gradient, len(parts)), strict=True):
+                    its.append(said.TableGradient(table.number, *part, type(own.optimizer).__name__, settings))
+        orders = [said.StoreGradients(own.index, self._worker.rank, self._deaths, slot, its) for its in parts]
+        self._client.ask_each(dict(enumerate(orders)), said.Acknowledged)
+        return is_finite
+
+    def _spoil_dense(self, index: int) -> bool:
+        """Makes a dense gradient NaN, so that the run drops and reports this gradient. False if there is none."""
+        gradients = (parameter.grad for parameter in self._worker.exchanges[index].parameters)
+        dense = next((one for one in gradients if one is not None and not one.is_sparse and one.numel()), None)
+        if dense is not None:
+            dense.fill_(torch.nan)
+        return dense is not None
+
+    def _keep_snapshots(self, checkpoint: int, recent: dict[int, RecentSteps]) -> SavedRows:
+        self._update()
+        self._note({index: recent.get(index, RecentSteps()) for index in self._optimizers})
+        order = said.KeepSnapshots(checkpoint, [table.number for table in self._tables])
+        size_bytes = sum(one.size_bytes for one in self._client.ask_all(order, said.SnapshotSize))
+        return SavedRows([table.name for table in self._tables], len(self._client), size_bytes)
+
+    # --- for clip_grad_norm_ at sync: see ``clipping.Measuring`` ---
+
+    @property
+    def exchanges(self) -> list[_OptimizerTables]:
+        return [*self._optimizers.values()]
+
+    def measuring(self, index: int) -> None:
+        """Sends the gradients before the dense norm, which waits for all workers. A worker is at most one norm ahead of
+        another, so two slots are enough."""
+        if (own := self._optimizers.get(index)) is not None and self._seat.counts():
+            own.norms, own.is_measured = own.norms + 1, True
+            if not self._send(own, 1 + own.norms % 2):
+                self._spoil_dense(index)
+
+    def norm(self, exchange: _OptimizerTables, chosen: bytes, order: float) -> float:
+        own, dense = exchange, self._worker.exchanges[exchange.index]
+        if not own.is_measured:  # the script clips no dense parameter of this optimizer
+            self._worker.norm(dense, bytes(len(dense.parameters)), order)
+        if not own.is_measured:  # the script replays finished epochs, or is a copy
+            return 0.0
+        own.is_measured = False
+        tables = [table.number for table, is_chosen in zip(own.tables, chosen, strict=True) if is_chosen]
+        asked = said.RowNorm(own.index, 1 + own.norms % 2, self._seat.averaged, tables, order)
+        parts = [one.norm for one in self._client.ask_all(asked, said.NormPart) if one.norm is not None]
+        return float(torch.linalg.vector_norm(torch.tensor(parts or [0.0], dtype=torch.float64), order))
+
+    def clipped(self, exchange: _OptimizerTables, factor: Tensor) -> None:
+        """Does nothing: the step sends the clipped gradients."""
+
+
+def check_job(job: Job) -> None:
+    """Raises ConfigError if embeddings cannot be trained with these options."""
+    refused = {
+        f"--pace {job.pace}": not job.pace.sends_gradients,
+        "--batches-per-step": job.batches_per_step,
+        "--layout": job.stages > 1,
+        "--apart and --party": job.parties,
+        "--staleness-damping": job.staleness_damping,
+        "--compensate": job.compensate,
+    }
+    if option := next((option for option, is_set in refused.items() if is_set), ""):
+        raise ConfigError(
+            f"paceline.Embedding does not work with {option}",
+            why="row servers apply each gradient as it is, at --pace sync, quorum:K, bounded:S or async",
+            fix="leave that option out; or use nn.Embedding(..., sparse=True) if the number of ids is known",
+        )
+
+
+def _divided(table: _WrappedTable, gradient: RowGradient, servers: int) -> list[tuple[Any, Any, Any, Any]]:
+    """Returns for each server the bytes of ids, values, used ids and counts."""
+    values, places = gradient.values.to(DTYPES[table.rows.spec.dtype]), places_by_server(gradient.ids, servers)
+    are_same = torch.equal(gradient.ids, gradient.used)
+    used = places if are_same else places_by_server(gradient.used, servers)
+    return [
+        (
+            bytes_of(gradient.ids[own]),
+            bytes_of(values if isinstance(own, slice) else values.index_select(0, own)),
+            None if are_same else bytes_of(gradient.used[its]),
+            bytes_of(gradient.counts[its]),
+        )
+        for own, its in zip(places, used, strict=True)
+    ]

@@ -1,0 +1,3 @@
+from tests.process.conftest import runner
+
+__all__ = ["runner"]
