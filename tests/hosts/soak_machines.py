@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 from tests.hosts.machines import Machines, some_machines
+from tests.patience import patience
 
 _ALL = (0, 1, 2)
 
@@ -42,6 +43,7 @@ def fault(machines: Machines, chance: random.Random) -> str:
     machines.await_coordinator(others[0] if victim == leader else leader, *others)
     machines.await_steps(*others, count=100)
     pause_s = longest_pause_s(machines, others, began_s)
+    assert pause_s < patience(60.0), machines.report()
     machines.hosts[victim].plug()
     if how != "cut off":
         machines.paceline(victim, "attach")

@@ -287,7 +287,7 @@ class Hand:
         return 0 if now is None else min(now.samples * step // max(now.step, 1), self._rules.samples)
 
     def _send_copies(self, link: Link) -> None:
-        if self._line is None:
+        if self._line is None or self._handover_s is not None:
             link.end("this machine does not coordinate")
             return
         other = link.peer.rank
