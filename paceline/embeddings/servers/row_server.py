@@ -71,6 +71,14 @@ class RowServer:
         with self._lock:
             _close(snapshots)
 
+    def close(self) -> None:
+        """Closes the files. Only for a process that continues without its server."""
+        while self._applied:
+            os.close(self._applied.popitem()[1][1])
+        while self._checkpoints:
+            _close(self._checkpoints.popitem()[1])
+        self._stores.clear()
+
     def _answer(self, request: bytearray, own: Snapshots) -> said.RowAnswer:
         try:
             decoded = _REQUESTS.decode(request)
