@@ -15,6 +15,7 @@ from typing import Any, TypeAlias, TypeVar
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
+from paceline.data.batch_copies import may_reuse_buffers
 from paceline.data.count import count_samples
 from paceline.data.fingerprint import fingerprint_of_batch
 from paceline.data.loader_pass import Item, LeaseCalls, LoaderCalls, WorkerLoader, length_of
@@ -79,7 +80,7 @@ class ByBatch(Dealing):
     def __init__(self, source: Iterable[Any], index: int, part: Part, passes: LoaderCalls, count: Count | None) -> None:
         super().__init__(index, part, passes, count)
         self._source = source
-        self._may_look_ahead = has_separate_batches(source)
+        self._may_look_ahead, self._may_reuse_buffers = has_separate_batches(source), may_reuse_buffers(source)
         self._has_told = False  # True once the first batch's hash was reported
 
     def batches(self, leases: LeaseCalls | None, skip: int = 0, /) -> Iterator[Item]:

@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from paceline.data.batch_copies import may_reuse_buffers
 from paceline.data.count import count_samples, samples_kept
 from paceline.data.dealing import ByBatch, Dealing, has_separate_batches, streamed
 from paceline.data.dealing import Count as Count
@@ -90,7 +91,7 @@ class BySample(Dealing):
     ) -> None:
         super().__init__(index, part, passes, count)
         source, self._kind = twin_of(loader), type(loader)
-        self._may_look_ahead = has_separate_batches(loader)
+        self._may_look_ahead, self._may_reuse_buffers = has_separate_batches(loader), may_reuse_buffers(loader)
         self.reader = _face(self._kind, vars(twin_of(loader)), proxy(self))
         self._fields = vars(self.reader)
         iterators = {name for name, value in vars(loader).items() if isinstance(value, _BaseDataLoaderIter)}

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sized
 from functools import partial
 from typing import Any, Protocol
 
+from paceline.data.batch_copies import copy_of
 from paceline.data.read_ahead import ReadAhead
 from paceline.data.step_batches import Item as Item
 from paceline.data.step_batches import Turns
@@ -162,6 +163,7 @@ class WorkerLoader(ABC):
     # False if ``coming`` gets each batch only just before ``seen``, as it does with dummy and repeated batches, with
     # ``--batches-per-step`` and with served batches.
     _may_look_ahead = False
+    _may_reuse_buffers = False  # True if reading a batch may overwrite the one before, which is therefore copied
     # Called before each pass. Returns None, or the batches for a copy of the script, in a forked process.
     before_pass: Callable[[Any], Iterator[Any] | None] | None = None
 
@@ -304,8 +306,9 @@ class WorkerLoader(ABC):
                 if held:
                     yield from give()
                 raise
+            is_safe = not self._may_reuse_buffers or _copy_last(held)
             coming(held[-1][0])
-            if len(held) > 1:
+            while len(held) > is_safe:
                 yield from give()
         if held:
             yield from give()
@@ -323,6 +326,13 @@ class WorkerLoader(ABC):
                 return
             pending.add(item)
             yield item
+
+
+def _copy_last(items: deque[Item]) -> bool:
+    """Replaces the last batch by a copy. Returns False if it cannot be copied."""
+    if (copy := copy_of(items[-1][0])) is not None:
+        items[-1] = copy, items[-1][1]
+    return copy is not None
 
 
 def length_of(loader: Any) -> int | None:

@@ -1,0 +1,31 @@
+"""Copies a batch, so that it stays as it is when the loader writes the next one into the same buffers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils._pytree import tree_flatten, tree_unflatten
+from torch.utils.data import DataLoader, default_collate
+
+
+def may_reuse_buffers(loader: Any) -> bool:
+    """True if code of the script makes the tensors of a DataLoader's batches in this process."""
+    return isinstance(loader, DataLoader) and not loader.num_workers and loader.collate_fn is not default_collate
+
+
+def copy_of(batch: Any) -> Any:
+    """Returns a copy of tensors, arrays, numbers and texts in tuples, lists and dicts; None for any other batch."""
+    values, shape = tree_flatten(batch)
+    copies: list[Any] = []
+    for value in values:
+        if type(value) is torch.Tensor and not value.requires_grad:
+            copies.append(value.clone().pin_memory() if value.is_pinned() else value.clone())
+        elif type(value) is np.ndarray and not value.dtype.hasobject:
+            copies.append(value.copy())
+        elif isinstance(value, int | float | str | bytes | np.number | None):
+            copies.append(value)
+        else:
+            return None
+    return tree_unflatten(copies, shape)
