@@ -29,7 +29,7 @@ from paceline.memory import batch_bytes
 from paceline.network import greeting, wire
 from paceline.protocol import frame, messages
 from paceline.protocol.hosts.link_session import Hello, Peer, Refused, Welcome
-from tests import fuzz_ranges, fuzz_said
+from tests import fuzz_ranges, fuzz_rows, fuzz_said
 from tests.unit.protocol.test_frame import EXAMPLES
 
 STUCK_S = 20.0
@@ -91,6 +91,8 @@ def targets() -> dict[str, Target]:
             fuzz_ranges.REFUSES,
             twist=fuzz_ranges.twisted_spec,
         ),
+        "row requests": Target(fuzz_rows.requests(), fuzz_rows.feed_server, fuzz_rows.REFUSES, twist=fuzz_said.twisted),
+        "row answers": Target(fuzz_rows.answers(), fuzz_rows.feed_client, fuzz_rows.REFUSES, twist=fuzz_said.twisted),
         "manifest": Target(_manifest_samples(), checkpoints._unseal, (safetensors.Unusable,), _mend_manifest),
     }
 

@@ -38,4 +38,5 @@ class RecentSteps(msgspec.Struct, frozen=True, array_like=True):
 def steps_to_apply(applied: int, recent: RecentSteps) -> Sequence[AppliedStep] | None:
     """Returns the steps that follow step ``applied``, or None if one of them is missing."""
     steps = [step for step in recent.steps if step.number > applied]
-    return steps if [step.number for step in steps] == [*range(applied + 1, recent.number + 1)] else None
+    are_in_order = all(step.number == number for number, step in enumerate(steps, applied + 1))
+    return steps if are_in_order and len(steps) == max(recent.number - applied, 0) else None

@@ -12,6 +12,7 @@ from tests import fuzz, fuzz_ranges, fuzz_said
 
 # So many have 10,000 frames or more; ``make fuzz`` tries more.
 CONVERSATIONS = {"reducers": 2_000, "reducers of all": 2_000, "reducers coded": 1_500, "remote": 5_000, "ranges": 3_500}
+CONVERSATIONS |= {"row requests": 100, "row answers": 1_000}
 
 
 @pytest.mark.parametrize("name", sorted(fuzz.targets()))
