@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, NoReturn
 
-from torch import optim
+import torch
+from torch import nn, optim
 
 from paceline.engine.worker.local_seat import LocalSeat
 from paceline.engine.worker.worker import Worker
+from paceline.errors import ConfigError
 from paceline.params.optimizers import parameters_in
-from paceline.params.table import is_window
+from paceline.params.table import WINDOW, is_window
 
 if TYPE_CHECKING:
     from paceline.embeddings.servers.worker_tables import WorkerTables
@@ -21,6 +24,30 @@ def has_tables(optimizer: optim.Optimizer) -> bool:
     from paceline.embeddings.window_steps import trainable_windows
 
     return bool(trainable_windows(optimizer))
+
+
+def compare_own_tables(model: nn.Module, worker: Worker) -> None:
+    """Compares the embeddings that are not on row servers with worker 0's, since they are not copied as other frozen
+    parameters are. A lookup in one that differs raises ConfigError. Blocks until all workers have called it."""
+    windows = {name: getattr(one, WINDOW)() for name, one in model.named_parameters() if is_window(one)}
+    if not windows:
+        return
+    from paceline.embeddings.local_rows import LocalRows
+
+    for name, window in windows.items():
+        if isinstance(rows := window.rows, LocalRows):
+            own = torch.tensor([rows.spec.seed, len(rows), rows.store.table.head.steps])
+            worker.collectives.copy_from_first([(name, first := own.clone())])
+            if not torch.equal(own, first):  # an optimizer that is wrapped later moves worker 0's rows to the servers
+                window.on_lookup = partial(_refuse_lookup, name, worker.rank)
+
+
+def _refuse_lookup(name: str, rank: int, ids: torch.Tensor) -> NoReturn:
+    raise ConfigError(
+        f"worker {rank} has other rows in {name} than worker 0",
+        why="an Embedding that is in no wrapped optimizer stays on each worker, and is not copied from worker 0",
+        fix="give model.parameters() to the optimizer, also the frozen ones; or load the rows on every worker",
+    )
 
 
 def tables_of(worker: Worker) -> WorkerTables:

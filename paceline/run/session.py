@@ -10,6 +10,7 @@ import atexit
 import contextlib
 import sys
 import time
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -50,7 +51,7 @@ from paceline.params.optimizers import stepping
 from paceline.params.table import is_remote, is_window
 from paceline.run import schedules, weight_files
 from paceline.run.repeated_output import RepeatedOutput
-from paceline.run.row_tables import has_tables, tables_of
+from paceline.run.row_tables import compare_own_tables, has_tables, tables_of
 from paceline.run.store import Store
 from paceline.run.sums import mean_of, sum_of
 from paceline.run.wrapping import WrappedOptimizer
@@ -92,6 +93,7 @@ class Run:
             RepeatedOutput(self._is_repeating, self._tell)
         self._parties: WorkerParties | None = None
         self._tables: WorkerTables | None = None  # None until an optimizer with an Embedding is wrapped
+        self._loaders = weakref.WeakSet[Any]()  # what yields the batches of each wrapped loader
         if context is not None and context.job.parties:
             from paceline.columns.worker_parties import WorkerParties
 
@@ -301,6 +303,13 @@ class Run:
         self._copied |= {id(parameter): parameter for parameter in wrapped.exchange.parameters}
         for begin in begins:
             begin()
+        self._read_rows_early()
+
+    def _read_rows_early(self) -> None:
+        """Makes all wrapped loaders show their batches to the embeddings, whichever was wrapped first."""
+        if self._tables is not None:
+            for loader in self._loaders:
+                loader.seen, loader.coming = self._tables.see, self._tables.read_ahead
 
     def _stepped(self, optimizer: optim.Optimizer) -> None:
         for buffers in self._buffers:
@@ -318,6 +327,7 @@ class Run:
         if fresh:
             self.worker.collectives.copy_from_first(list(fresh.values()))
             self._copied |= {key: tensor for key, (_, tensor) in fresh.items()}
+        compare_own_tables(model, self.worker)
         named = [(name, buffer) for name, buffer in model.named_buffers() if id(buffer) in fresh]
         self.worker.seat.keeper.add_buffers(ModelBuffers(model, named))
         if named and (self.worker.job.places > 1 or self.worker.job.batches_per_step):
@@ -386,10 +396,11 @@ class Run:
         getattr(loader, "_paceline", loader).before_pass = self._before_pass
         if self._parties is not None:
             loader._paceline.seen = self._parties.see
-        elif self._tables is not None and hasattr(loader, "_paceline"):
-            loader._paceline.seen, loader._paceline.coming = self._tables.see, self._tables.read_ahead
         elif self._rank == 0 and self.worker.seat.num_workers > 1 and isinstance(item, range):
             loader._paceline.seen = self._order_check
+        if hasattr(loader, "_paceline"):
+            self._loaders.add(loader._paceline)
+            self._read_rows_early()
         return loader
 
 

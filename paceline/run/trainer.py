@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset
 from paceline.errors import ConfigError
 from paceline.events import Record, Summary
 from paceline.paces import Pace
+from paceline.params.table import is_window
 from paceline.run.launch import launch
 from paceline.run.roles import init
 
@@ -63,6 +64,11 @@ class Trainer:
     ) -> None:
         if epochs < 1:
             raise ConfigError(f"epochs is {epochs}; it must be 1 or more")
+        if any(map(is_window, model.parameters())):
+            raise ConfigError(
+                "Trainer and fit cannot send a model with a paceline.Embedding to the workers",
+                fix="create the model in a script with run.wrap, or in the function of paceline.launch",
+            )
         self.model = model
         self._loader = _loader(data, batch_size)
         self._loss = loss or _usual_loss

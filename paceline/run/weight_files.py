@@ -21,7 +21,7 @@ from paceline.engine.checkpoint.saved_scalings import as_notes
 from paceline.engine.process import table_scalings
 from paceline.errors import ConfigError
 from paceline.network.tensor_bytes import for_file
-from paceline.params.table import is_remote
+from paceline.params.table import is_remote, is_window
 
 T = TypeVar("T")
 
@@ -30,6 +30,7 @@ def begin(path: Path, model: nn.Module, place: int) -> None:
     """Loads a model's initial weights. ``place``: its number among the wrapped models. Raises ConfigError."""
     own = re.compile(f"model{place}/" if place else r"(?!model\d+/)")
     found = {name: tensor for name, tensor in _read(path).items() if own.match(name)}
+    tables = _load_tables(path, model, place, found)
     wanted = dict(_tensors(model, place))
     for name in [name for name, value in wanted.items() if _is_private(value)]:
         tensor: Any = wanted.pop(name)
@@ -44,6 +45,8 @@ def begin(path: Path, model: nn.Module, place: int) -> None:
         )
     with torch.no_grad():
         for name, value in wanted.items():
+            if name.startswith(tables):
+                continue
             if found[name].shape != value.shape:
                 shapes = f"{list(found[name].shape)} in {path} and {list(value.shape)} in the model"
                 raise ConfigError(f"{name} is {shapes}, so the run cannot begin with this file")
@@ -71,6 +74,23 @@ class FinalWeightsFile:
         """Saves the final weights. ``newest``: ``id`` of a shared parameter -> value. Raises ConfigError, HostError."""
         group = {name: for_file(tensor) for name, tensor in self.named(newest).items()}
         write_weights(self._path, group, as_notes(table_scalings.made))
+
+
+def _load_tables(path: Path, model: nn.Module, place: int, found: Mapping[str, Tensor]) -> tuple[str, ...]:
+    """Loads each ``paceline.Embedding``, whose tensors have as many rows as the file. Returns the prefixes of their
+    names. Raises ConfigError."""
+    prefixes = []
+    for name, module in model.named_modules(remove_duplicate=False):
+        if any(map(is_window, module.parameters(recurse=False))):
+            prefixes.append(prefix := (f"model{place}/" if place else "") + (f"{name}." if name else ""))
+            own = {key.removeprefix(prefix): value for key, value in found.items() if key.startswith(prefix)}
+            try:
+                module.load_state_dict(own)
+            except RuntimeError as error:
+                what = f"{path} does not fit the Embedding {name}".rstrip()
+                why = str(error).splitlines()[-1].strip()
+                raise ConfigError(f"{what}, so the run cannot begin with this file", why=why) from None
+    return tuple(prefixes)
 
 
 def _read(path: Path) -> dict[str, Tensor]:

@@ -91,6 +91,7 @@ class WrappedOptimizer:
 
     def _share_state(self) -> None:
         """Sends the state that the script has loaded into its optimizer, or has cleared, to all workers."""
+        self._worker.follower.loaded_state(self._index)
         self._worker.seat.loaded_state(self._index)
         self._watch_state()
 

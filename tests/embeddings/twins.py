@@ -61,7 +61,7 @@ def with_faults():
         return is_sent
 
     def sent(self, index, *, void):
-        void = send(self, index, void=void)
+        send(self, index, void=void)
         if is_due("server"):
             kill("paceline:r", 1)
         if is_due("keeper"):
@@ -70,7 +70,6 @@ def with_faults():
             os.kill(json.loads((run.directory / "run.json").read_text())["processes"][0]["pid"], signal.SIGINT)
         if is_due("before"):
             die()
-        return void
 
     def stepped(self, index, averaged):
         if is_due("both"):

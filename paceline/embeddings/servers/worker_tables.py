@@ -27,7 +27,7 @@ from paceline.engine.checkpoint.saved_rows import SavedRows
 from paceline.engine.steps import clipping
 from paceline.engine.worker.seat import Follower
 from paceline.engine.worker.worker import Worker
-from paceline.errors import ConfigError, warning
+from paceline.errors import ConfigError
 from paceline.params import optimizers
 from paceline.params.table import DTYPES, names_of
 from paceline.protocol.applied_steps import RecentSteps
@@ -44,14 +44,19 @@ class _WrappedTable:
 
 
 @dataclass
-class _OptimizerTables:
+class _OptimizerTables(clipping.SentForNorm):
     """The embeddings of wrapped optimizer ``index``."""
 
     index: int
     optimizer: optim.Optimizer
     tables: list[_WrappedTable] = field(default_factory=list)
     norms: int = 0  # how often their gradients were sent for a norm in this step
-    is_measured: bool = False  # True from then until the script gets their norm
+    is_wanted: bool = False  # True while the script asks for a norm of their gradients, until these are sent
+    weights: dict[int, float] | None = None  # worker -> weight of its gradient in that norm; None: not sent
+    has_other_state: bool = False  # True if the script has loaded or cleared the optimizer's state after ``run.wrap``
+
+    def begin_norm(self) -> None:
+        self.is_wanted, self.weights = True, None
 
     @property
     def parameters(self) -> list[Any]:
@@ -67,7 +72,7 @@ class WorkerTables(Follower):
         self._worker, self._seat, self._address, self._pid = worker, worker.seat, address, os.getpid()
         self._optimizers = dict[int, _OptimizerTables]()
         self._tables = list[_WrappedTable]()
-        self._ids, self._deaths, self._has_warned = BatchIds(), 0, False
+        self._ids, self._deaths = BatchIds(), 0
         self._reader: RowReader | None = None
         worker.follower, worker.seat.keeper.rows = self, self._keep_snapshots
         server_start.name_host(self._seat.rows, worker.rank)
@@ -151,6 +156,10 @@ class WorkerTables(Follower):
                 fix="give the Embeddings an optimizer of their own",
             )
 
+    def loaded_state(self, index: int) -> None:
+        if index in self._optimizers:
+            self._optimizers[index].has_other_state = True
+
     # --- batches ---
 
     def read_ahead(self, batch: Any) -> None:
@@ -183,54 +192,45 @@ class WorkerTables(Follower):
     def parameters(self, index: int) -> list[nn.Parameter]:
         return self._optimizers[index].parameters if index in self._optimizers else []
 
-    def send_gradients(self, index: int, *, void: bool) -> bool:
-        if (own := self._optimizers.get(index)) is None:
-            return void
-        own.norms, own.is_measured = 0, False
-        if self._send(own, said.FOR_STEP, void=void) or self._spoil_dense(index):
-            return void
-        if not self._has_warned:
-            self._has_warned = True
-            what = f"worker {self._worker.rank}: gradients of embeddings that are not finite are dropped"
-            self._seat.tell(warning(what, why=f"the first was in step {self._seat.step_number + 1}"))
-        return True
+    def send_gradients(self, index: int, *, void: bool) -> None:
+        if (own := self._optimizers.get(index)) is not None:
+            own.norms = 0
+            self._send(own, said.FOR_STEP, void=void)
 
     def follow_step(self, index: int, averaged: dict[int, float]) -> None:
         if (own := self._optimizers.get(index)) is not None:
             for table in own.tables:
                 table.window.stepped()
+            self._worker.exchanges[index].replica.not_finite_tables = []
             self._update()
             self._client.announce_steps()
 
-    def _send(self, own: _OptimizerTables, slot: int, *, void: bool = False) -> bool:
-        """Blocks until all servers have stored the gradients. Returns whether these are finite."""
+    def _send(self, own: _OptimizerTables, slot: int, *, void: bool = False) -> None:
+        """Blocks until all servers have stored the gradients. Raises ConfigError, HostError."""
+        _check_nothing_loaded(own)
         self._update()
         parts = [list[said.TableGradient]() for _ in range(len(self._client))]
-        groups, is_finite = optimizers.settings(own.optimizer), True
+        groups, not_finite = optimizers.settings(own.optimizer), []
         places = {id(p): place for place, group in enumerate(own.optimizer.param_groups) for p in group["params"]}
         for table in own.tables:
-            if table.window.rows is not table.rows:
-                raise ConfigError(
-                    f"the script trains {table.name} after it has loaded rows into it",
-                    why="after run.wrap, loaded rows stay on this worker, for an evaluation",
-                    fix="call model.load_state_dict(...) before run.wrap",
-                )
             if not void and (gradient := table.window.gradient()) is not None:
-                is_finite = is_finite and bool(gradient.values.sum(dtype=torch.float64).isfinite())
+                if not gradient.values.sum(dtype=torch.float64).isfinite():
+                    not_finite.append(table.name)
                 settings = optimizers.encode([groups[places[id(table.window.weight)]]])
                 for its, part in zip(parts, _divided(table, gradient, len(parts)), strict=True):
                     its.append(said.TableGradient(table.number, *part, type(own.optimizer).__name__, settings))
         orders = [said.StoreGradients(own.index, self._worker.rank, self._deaths, slot, its) for its in parts]
         self._client.ask_each(dict(enumerate(orders)), said.Acknowledged)
-        return is_finite
+        self._worker.exchanges[own.index].replica.not_finite_tables = not_finite
+        if not_finite:
+            self._spoil_dense(own.index)
 
-    def _spoil_dense(self, index: int) -> bool:
-        """Makes a dense gradient NaN, so that the run drops and reports this gradient. False if there is none."""
+    def _spoil_dense(self, index: int) -> None:
+        """Makes a dense gradient NaN. The run then drops it also if it has been checked before, or is on a GPU."""
         gradients = (parameter.grad for parameter in self._worker.exchanges[index].parameters)
         dense = next((one for one in gradients if one is not None and not one.is_sparse and one.numel()), None)
         if dense is not None:
             dense.fill_(torch.nan)
-        return dense is not None
 
     def _keep_snapshots(self, checkpoint: int, recent: dict[int, RecentSteps]) -> SavedRows:
         self._update()
@@ -248,20 +248,22 @@ class WorkerTables(Follower):
     def measuring(self, index: int) -> None:
         """Sends the gradients before the dense norm, which waits for all workers. A worker is at most one norm ahead of
         another, so two slots are enough."""
-        if (own := self._optimizers.get(index)) is not None and self._seat.counts():
-            own.norms, own.is_measured = own.norms + 1, True
-            if not self._send(own, 1 + own.norms % 2):
-                self._spoil_dense(index)
+        if (own := self._optimizers.get(index)) is not None and own.is_wanted and self._seat.counts():
+            own.norms, own.weights = own.norms + 1, {}
+            self._send(own, 1 + own.norms % 2)
+
+    def measured(self, index: int) -> None:
+        if (own := self._optimizers.get(index)) is not None and own.is_wanted:
+            own.is_wanted, own.weights = False, None if own.weights is None else dict(self._seat.averaged)
 
     def norm(self, exchange: _OptimizerTables, chosen: bytes, order: float) -> float:
         own, dense = exchange, self._worker.exchanges[exchange.index]
-        if not own.is_measured:  # the script clips no dense parameter of this optimizer
+        if own.is_wanted:  # the script clips no dense parameter of this optimizer
             self._worker.norm(dense, bytes(len(dense.parameters)), order)
-        if not own.is_measured:  # the script replays finished epochs, or is a copy
+        if own.weights is None:  # the script replays finished epochs, or is a copy
             return 0.0
-        own.is_measured = False
         tables = [table.number for table, is_chosen in zip(own.tables, chosen, strict=True) if is_chosen]
-        asked = said.RowNorm(own.index, 1 + own.norms % 2, self._seat.averaged, tables, order)
+        asked = said.RowNorm(own.index, 1 + own.norms % 2, own.weights, tables, order)
         parts = [one.norm for one in self._client.ask_all(asked, said.NormPart) if one.norm is not None]
         return float(torch.linalg.vector_norm(torch.tensor(parts or [0.0], dtype=torch.float64), order))
 
@@ -284,6 +286,22 @@ def check_job(job: Job) -> None:
             f"paceline.Embedding does not work with {option}",
             why="row servers apply each gradient as it is, at --pace sync, quorum:K, bounded:S or async",
             fix="leave that option out; or use nn.Embedding(..., sparse=True) if the number of ids is known",
+        )
+
+
+def _check_nothing_loaded(own: _OptimizerTables) -> None:
+    for table in own.tables:
+        if table.window.rows is not table.rows:
+            raise ConfigError(
+                f"the script trains {table.name} after it has loaded rows into it",
+                why="after run.wrap, loaded rows stay on this worker, for an evaluation",
+                fix="call model.load_state_dict(...) before run.wrap",
+            )
+    if own.has_other_state:
+        raise ConfigError(
+            f"the script trains {own.tables[0].name} after it has loaded or cleared its optimizer's state",
+            why="after run.wrap, the state of the rows is on the row servers, and only steps change it",
+            fix="call optimizer.load_state_dict(...) before run.wrap",
         )
 
 

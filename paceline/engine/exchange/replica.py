@@ -73,6 +73,7 @@ class Replica:
         self._optimizer, self._memory, self._rank = optimizer, memory, rank
         self.names = [entry.name for entry in spec.table.entries]
         self.parameters = parameters
+        self.not_finite_tables: list[str] = []  # embeddings on row servers whose gradient is NaN or infinite
         self.slot = memory.slots[rank]
         entries, view = spec.table.entries, spec.table.view
         self._note_devices()
@@ -287,7 +288,7 @@ class Replica:
             self.write_mask(bytes(gradient is not None for gradient in gradients))
             self.wait_for_device()
             there += [self.gradient[key] for key in vectors]
-            return are_finite and all(is_finite(values) for values in there)
+            return are_finite and not self.not_finite_tables and all(is_finite(values) for values in there)
 
     def _copy(self, given: dict[int, torch.Tensor | None]) -> None:
         others = {param: value for param, value in given.items() if not self._is_there(param, value)}
@@ -348,7 +349,7 @@ class Replica:
     def not_finite(self) -> str:
         """Names the parameters with NaN or infinite gradients, for a message. Returns "" if all are finite."""
         given = [(name, p.grad) for name, p in zip(self.names, self.parameters, strict=True) if p.grad is not None]
-        bad = [name for name, gradient in given if not is_finite(rows_of(gradient))]
+        bad = self.not_finite_tables or [name for name, gradient in given if not is_finite(rows_of(gradient))]
         if not bad:
             return ""
         return f" in {bad[0]}" + (f" and {len(bad) - 1} more parameters" if len(bad) > 1 else "")

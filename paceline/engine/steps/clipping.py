@@ -39,6 +39,13 @@ class Measuring(Protocol):
     def clipped(self, exchange: Any, factor: torch.Tensor) -> None: ...
 
 
+class SentForNorm:
+    """An exchange whose gradients must be sent before the norm of the dense parameters of the same optimizer."""
+
+    def begin_norm(self) -> None:
+        """Called when the script asks for a norm that includes its parameters, before any part is computed."""
+
+
 @dataclass(frozen=True)
 class _Share:
     worker: Measuring
@@ -168,6 +175,9 @@ def _norm_of_all(
             why="only gradients of wrapped optimizers are averaged over the workers, and the norm is of the average",
             fix="wrap the optimizer of these parameters; or, before loss.backward(): parameter.requires_grad_(False)",
         )
+    for share in shares:
+        if isinstance(share.exchange, SentForNorm):
+            share.exchange.begin_norm()
     parts = [share.worker.norm(share.exchange, mask, float(order)) for share, mask in zip(shares, chosen, strict=True)]
     total: torch.Tensor = torch.linalg.vector_norm(torch.tensor(parts, dtype=torch.float64), float(order))
     if must_be_finite and not torch.isfinite(total):

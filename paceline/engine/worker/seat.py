@@ -218,9 +218,14 @@ class Follower:
     def measuring(self, index: int) -> None:
         """Called before each norm of the averaged gradient."""
 
-    def send_gradients(self, index: int, *, void: bool) -> bool:
-        """Called before each step, when the gradients are clipped. Returns True if the step must not use them."""
-        return void
+    def measured(self, index: int) -> None:
+        """Called after that norm. ``Seat.averaged`` then has the weights of the gradients in it."""
+
+    def loaded_state(self, index: int) -> None:
+        """Called when the script has loaded or cleared the state of an optimizer."""
+
+    def send_gradients(self, index: int, *, void: bool) -> None:
+        """Called before each step, when the gradients are clipped. ``void``: the step does not use them."""
 
     def follow_step(self, index: int, averaged: dict[int, float]) -> None:
         """Called after each step. ``averaged``: worker -> weight of its gradient in the average."""

@@ -115,7 +115,7 @@ class Worker:
             self._take_gradients(index)
         if self._turns is not None and not self._turns.finish_batch(void=void):
             return False
-        void = self.follower.send_gradients(index, void=void)
+        self.follower.send_gradients(index, void=void)
         is_applied = self.seat.step_optimizer(index, void=void)
         if self._turns is not None:
             self._turns.after_step()
@@ -139,7 +139,9 @@ class Worker:
             return self._turns.norm(chosen, order)
         index = self.exchanges.index(exchange)
         self.follower.measuring(index)
-        return self.seat.norm(index, chosen, order)
+        norm = self.seat.norm(index, chosen, order)
+        self.follower.measured(index)
+        return norm
 
     def clipped(self, exchange: Any, factor: Tensor) -> None:
         """Called when the script has multiplied gradients by ``factor``."""

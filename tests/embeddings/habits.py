@@ -1,0 +1,59 @@
+"""A user's script with two embeddings. Its arguments are habits, such as ``clips``; see the uses of ``HABITS``.
+
+Prints a sum of its predictions, which is the same with two workers as alone."""
+
+import sys
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import paceline
+
+HABITS, SAMPLES, BATCH = set(sys.argv[1:]), 203, 16
+run = paceline.init()
+torch.set_default_dtype(torch.float64)
+torch.manual_seed(0)
+users, films, wanted = torch.randint(60, (SAMPLES,)) * 10**12, torch.randint(40, (SAMPLES,)), torch.randn(SAMPLES)
+buffers = [torch.empty(BATCH, dtype=one.dtype) for one in (users, films, wanted)]
+if "nan" in HABITS:
+    wanted[50] = torch.nan
+
+
+class Ratings(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.users, self.films = paceline.Embedding(4, scale=0.5), paceline.Embedding(4, scale=0.5)
+        self.top = nn.Identity() if "only-rows" in HABITS else nn.Linear(4, 1)
+
+    def forward(self, users, films):
+        return self.top(self.users(users) * self.films(films)).sum(1)
+
+
+def into_buffers(samples):
+    columns = zip(buffers, zip(*samples, strict=True), strict=True)
+    return [torch.stack(column, out=buffer[: len(samples)]) for buffer, column in columns]
+
+
+model = Ratings()
+model.films.requires_grad_("frozen" not in HABITS)
+trained = [one for one in model.parameters() if one.requires_grad]
+optimizer = torch.optim.SGD(trained, lr=1e3) if "diverges" in HABITS else torch.optim.Adagrad(trained, lr=0.1)
+collate = into_buffers if "buffers" in HABITS else None
+loader = run.wrap(DataLoader(TensorDataset(users, films, wanted), BATCH // run.num_workers, collate_fn=collate))
+model, optimizer = run.wrap(model, optimizer)
+if "loads-state" in HABITS:
+    optimizer.load_state_dict(optimizer.state_dict())
+for _ in range(0 if "untrained" in HABITS else 2):
+    for *ids, ratings in loader:
+        optimizer.zero_grad()
+        nn.functional.mse_loss(model(*ids), ratings).backward()
+        if "three-norms" in HABITS:
+            nn.utils.clip_grad_norm_(model.top.parameters(), 0.05)
+            model.users.weight.grad *= 3
+            nn.utils.clip_grad_norm_(model.users.parameters(), 0.02)
+        if HABITS & {"clips", "three-norms"}:
+            nn.utils.clip_grad_norm_(model.parameters(), 0.03)
+        optimizer.step()
+if run.is_main:
+    print(f"result: {model(users, films).abs().sum().item():.9f}")
