@@ -118,6 +118,11 @@ class _Pickler(ForkingPickler):
                 f"{item.__qualname__} is defined in a notebook or interactive session, where workers cannot import it",
                 fix=f"pip install cloudpickle; or move {item.__qualname__} to a file and import it from there",
             )
+        if any(kind.__module__ == "paceline.embeddings.embedding_modules" for kind in type(item).__mro__):
+            raise ConfigError(
+                "a paceline.Embedding cannot be sent to workers: its rows are in a file",
+                fix="create the model in the function that paceline.launch calls",
+            )
         return NotImplemented
 
 
