@@ -90,6 +90,7 @@ class CopySender(threading.Thread):
         self._rewritten, self._offsets = dict[str, bytes](), dict[str, int]()  # what was sent, by name
         self._checkpoint: str | None = None  # name of the one that was sent; "" if there was none
         self._due_s = 0.0  # time from which the next checkpoint may be sent
+        self._took_s = 0.0  # how long sending the last one took
         self._is_last = threading.Event()
         self.hands_over = False  # True if the run goes on without this machine: the last checkpoint is sent, no summary
 
@@ -155,7 +156,9 @@ class CopySender(threading.Thread):
                     self._send(one, file, None, sizes[one], is_of_checkpoint=True)
             self.link.send(Complete(step, self._samples_at(step)))
             self.link.flush()
-            self._due_s = began_s + (time.monotonic() - began_s) / _SHARE
+            # The faster of two counts, or a short cut of the cable would delay the next copy twenty times as long.
+            before_s, self._took_s = self._took_s, time.monotonic() - began_s
+            self._due_s = began_s + min(before_s, self._took_s) / _SHARE
         self._checkpoint = name
 
 
