@@ -83,8 +83,9 @@ class RecordFile(GrowingFile):
     @property
     def records(self) -> Array:
         """A view of all reserved records: uint8 [n, record_bytes]."""
-        count = len(self.data) // self.record_bytes
-        return self.data[: count * self.record_bytes].reshape(count, self.record_bytes)
+        data = self.data  # another thread may replace it
+        count = len(data) // self.record_bytes
+        return data[: count * self.record_bytes].reshape(count, self.record_bytes)
 
     def reserve_records(self, count: int) -> None:
         self.reserve(count * self.record_bytes)

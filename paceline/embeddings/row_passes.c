@@ -80,6 +80,35 @@ void paceline_locate(const uint64_t *index, int64_t mask, const char *table, int
     }
 }
 
+/* Brings the records of these ids into memory, and overwrites `places`. Only reads, and only the first `rows` records,
+ * so another thread may change the table meanwhile. After the first wait for the disk, all others are requested at once. */
+void paceline_fetch(const uint64_t *index, int64_t mask, const char *table, int64_t size, int64_t rows,
+                    const int64_t *ids, int64_t count, int64_t *places)
+{
+    for (int64_t i = 0; i < count; i++) {
+        if (i + AHEAD < count)
+            __builtin_prefetch(index + (mix(ids[i + AHEAD]) & mask));
+        uint64_t hash = mix(ids[i]);
+        int64_t place = (int64_t)(__atomic_load_n(index + probe(index, mask, hash, hash), __ATOMIC_RELAXED) & PLACE) - 1;
+        places[i] = place < rows ? place : -1;
+    }
+    long faults = major_faults();
+    for (int64_t i = 0, block = 4, check = block; i < count; i++) {
+        if (i == check) {
+            if (major_faults() != faults)
+                ask(table, size, places + i, count - i);
+            else
+                check += block = block < BLOCK ? 2 * block : BLOCK;
+        }
+        if (i + AHEAD < count && places[i + AHEAD] >= 0)
+            __builtin_prefetch(table + places[i + AHEAD] * size);
+        if (places[i] >= 0) { /* a record may lie in two pages */
+            (void)*(const volatile char *)(table + places[i] * size);
+            (void)*(const volatile char *)(table + places[i] * size + size - 1);
+        }
+    }
+}
+
 /* Enters ids with the places from `first` on. Each entry is one store, and an entry that exists is not made again, so
  * the call can be repeated after a kill. */
 void paceline_insert(uint64_t *index, int64_t mask, const int64_t *ids, int64_t count, int64_t first)

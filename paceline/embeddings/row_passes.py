@@ -26,6 +26,7 @@ def _load() -> ctypes.CDLL | None:
     try:
         library = ctypes.CDLL(str(Path(__file__).with_name("libcompiled.so")))
         library.paceline_locate.argtypes = [at, number, at, number, at, number, at]
+        library.paceline_fetch.argtypes = [at, number, at, number, number, at, number, at]
         library.paceline_insert.argtypes = [at, number, at, number, number]
         library.paceline_gather.argtypes = library.paceline_scatter.argtypes = [at, number, at, number, number, at]
         library.paceline_initial.argtypes = [at, number, number, ctypes.c_uint64, at]
@@ -57,6 +58,14 @@ def locate(index: Array, records: Array, ids: Array) -> Array:
         continues = (found >= 0) & ~is_hit
         left, at = left[continues], (at[continues] + 1) % len(index)
     return places
+
+
+def fetch(index: Array, records: Array, ids: Array) -> None:
+    """Waits until the records of these ids are in memory. Another thread may change both arrays meanwhile. Does nothing
+    without the C function: numpy would hold the GIL while it waits for the disk."""
+    if native is not None:
+        table, places = (records.ctypes.data, records.shape[1], len(records)), np.empty(len(ids), np.int64)
+        native.paceline_fetch(index.ctypes.data, len(index) - 1, *table, ids.ctypes.data, len(ids), places.ctypes.data)
 
 
 def insert(index: Array, ids: Array, first: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 from pathlib import Path
 
 import numpy as np
@@ -36,6 +37,12 @@ class RowSnapshot:
         if stop == self.rows:
             self.close()
         return records
+
+    def fetch(self, count: int) -> None:
+        """Waits until the next records are in memory. This call may overlap with calls of the store."""
+        if (file := self._file) is not None:
+            records = file.between(self._taken, min(self._taken + count, self.rows)).reshape(-1)
+            records[:: mmap.PAGESIZE].copy()  # touches each page, without the GIL
 
     def close(self) -> None:
         """Frees the snapshot's files."""

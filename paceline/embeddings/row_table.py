@@ -80,6 +80,10 @@ class RowTable:
         """Returns the place of each id, -1 for ids without a record."""
         return row_passes.locate(self._index, self._file.records, ids)
 
+    def fetch(self, ids: Array) -> None:
+        """Waits until the records of these ids are in memory. Any thread may call this at any time."""
+        row_passes.fetch(self._index, self._file.records, ids)
+
     def gather(self, places: Array, start: int, out: Array) -> Array:
         """Fills and returns ``out`` with each record's bytes from ``start`` on. Skips places below 0."""
         row_passes.gather(self._file.records, places, start, out)

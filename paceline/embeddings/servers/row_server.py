@@ -18,10 +18,10 @@ import torch
 from torch import optim
 
 from paceline.embeddings.row_adagrad import RowAdagrad
+from paceline.embeddings.row_files import piece_rows
 from paceline.embeddings.row_store import RowGradient, RowOptimizer, RowSnapshot, RowStore, check_optimizer, mean_of
 from paceline.embeddings.servers import row_messages as said
 from paceline.embeddings.servers.row_arrays import bytes_of, tensor_of
-from paceline.embeddings.servers.row_client import PIECE_BYTES
 from paceline.embeddings.servers.stored_gradients import StoredGradients
 from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.params import optimizers
@@ -56,15 +56,18 @@ class RowServer:
 
     def answer(self, request: bytearray, own: Snapshots) -> bytes:
         """Returns the encoded answer to an encoded request. ``own``: the snapshots that this connection reads."""
-        with self._lock:
-            try:
-                return msgspec.msgpack.encode(self._answer(request, own))
-            except PacelineError as error:
-                failure = Failed.of(error)
-            except Exception as error:  # noqa: BLE001  the outermost line: the worker would send this request for ever
-                last = traceback.format_exception_only(error)[-1].strip()
-                failure = Failed("HostError", f"row server {self._number} has failed: {last}")
-            return msgspec.msgpack.encode(said.RequestFailed(failure))
+        try:
+            decoded = self._decoded(request)
+            self._fetch(decoded.order, own)
+            with self._lock:
+                answer = self._answer(decoded, request, own)
+            return msgspec.msgpack.encode(answer)
+        except PacelineError as error:
+            failure = Failed.of(error)
+        except Exception as error:  # noqa: BLE001  the outermost line: the worker would send this request for ever
+            last = traceback.format_exception_only(error)[-1].strip()
+            failure = Failed("HostError", f"row server {self._number} has failed: {last}")
+        return msgspec.msgpack.encode(said.RequestFailed(failure))
 
     def release(self, snapshots: Snapshots) -> None:
         """Called when a connection has ended."""
@@ -79,11 +82,22 @@ class RowServer:
             _close(self._checkpoints.popitem()[1])
         self._stores.clear()
 
-    def _answer(self, request: bytearray, own: Snapshots) -> said.RowAnswer:
+    def _decoded(self, request: bytearray) -> said.RowRequest:
         try:
-            decoded = _REQUESTS.decode(request)
+            return _REQUESTS.decode(request)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise ConfigError(f"row server {self._number} received an invalid request: {error}") from None
+
+    def _fetch(self, order: said.RowOrder | None, own: Snapshots) -> None:
+        """Waits for the disk without the lock, so that early rows and checkpoints do not hold up the current step."""
+        if isinstance(order, said.ReadRows):
+            for part in order.parts:
+                if part.since is None and (store := self._stores.get(part.table)) is not None:
+                    store.table.fetch(tensor_of(part.ids, torch.int64).numpy())
+        elif isinstance(order, said.TakeRecords) and order.table in own:
+            own[order.table].fetch(piece_rows(own[order.table].record_bytes))
+
+    def _answer(self, decoded: said.RowRequest, request: bytearray, own: Snapshots) -> said.RowAnswer:
         for optimizer, recent in decoded.recent.items():
             self._catch_up(optimizer, recent)
         match order := decoded.order:
@@ -230,7 +244,7 @@ class RowServer:
     def _take(self, table: int, own: Snapshots) -> said.TakenRecords:
         if table not in own:
             raise self._snapshot_is_gone()
-        records = own[table].take(max(PIECE_BYTES // own[table].record_bytes, 1))
+        records = own[table].take(piece_rows(own[table].record_bytes))
         if not len(records):
             own.pop(table).close()
         return said.TakenRecords(records.data if len(records) else b"")
