@@ -18,7 +18,7 @@ from torch._compile import _disable_dynamo  # this import does not load torch's 
 from paceline.embeddings import window_steps
 from paceline.embeddings.local_rows import BY_ROW, LocalRows
 from paceline.embeddings.row_state_dicts import module_state
-from paceline.embeddings.table_spec import TableSpec, parse_expiry
+from paceline.embeddings.table_spec import DISTINCT_IDS, TableSpec, parse_expiry
 from paceline.errors import ConfigError
 
 
@@ -29,8 +29,12 @@ class Embedding(nn.Module):
     lookup. ``padding_idx``: an id whose vector is zero and is not trained.
 
     ``admit``: an id gets its row in the step in which it has occurred this often in training. Until then it uses the
-    parameter ``rare``, which all such ids share. ``expire``: a number of steps, or a time such as "30 days". A row that
-    training has not used for so long is untrained again, and its space is reused.
+    parameter ``rare``, which all such ids share. ``distinct_ids``: how many different ids training will see, with or
+    without a row; only for ``admit``. The counters take 7 to 13 bytes of a file for each. With more ids than that, over
+    5 % of new ids may be admitted early, and a warning says so.
+
+    ``expire``: a number of steps, or a time such as "30 days". A row that training has not used for so long is
+    untrained again, and its space is reused.
     """
 
     weight: nn.Parameter
@@ -41,6 +45,7 @@ class Embedding(nn.Module):
         *,
         padding_idx: int | None = None,
         admit: int = 0,
+        distinct_ids: int = DISTINCT_IDS,
         expire: int | str | None = None,
         scale: float = 0.05,
         dtype: torch.dtype | None = None,
@@ -48,7 +53,7 @@ class Embedding(nn.Module):
         super().__init__()
         name = str(dtype or torch.get_default_dtype()).removeprefix("torch.")
         seed = int(torch.randint(2**62, (), device="cpu"))
-        rows = LocalRows(TableSpec(embedding_dim, name, seed, float(scale), admit, *parse_expiry(expire)))
+        rows = LocalRows(TableSpec(embedding_dim, name, seed, float(scale), admit, *parse_expiry(expire), distinct_ids))
         self.embedding_dim, self.padding_idx = embedding_dim, padding_idx
         self.weight = nn.Parameter(torch.empty(0, embedding_dim, dtype=dtype))
         if admit > 1:
@@ -159,11 +164,20 @@ class EmbeddingBag(Embedding):
         padding_idx: int | None = None,
         include_last_offset: bool = False,
         admit: int = 0,
+        distinct_ids: int = DISTINCT_IDS,
         expire: int | str | None = None,
         scale: float = 0.05,
         dtype: torch.dtype | None = None,
     ) -> None:
-        super().__init__(embedding_dim, padding_idx=padding_idx, admit=admit, expire=expire, scale=scale, dtype=dtype)
+        super().__init__(
+            embedding_dim,
+            padding_idx=padding_idx,
+            admit=admit,
+            distinct_ids=distinct_ids,
+            expire=expire,
+            scale=scale,
+            dtype=dtype,
+        )
         if mode not in ("mean", "sum", "max"):
             raise ConfigError(f"mode is {mode!r}; it must be 'mean', 'sum' or 'max'")
         self.mode, self.include_last_offset = mode, include_last_offset

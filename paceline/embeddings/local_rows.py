@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 import weakref
 from collections.abc import Iterator, Mapping
 from typing import Any, NoReturn
@@ -17,7 +18,7 @@ from paceline.embeddings.row_files import piece_rows
 from paceline.embeddings.row_records import COUNT, ID, LAST_STEP, VALUES, StateColumn, times, words
 from paceline.embeddings.row_store import RowGradient, RowOptimizer, RowSnapshot, RowStore
 from paceline.embeddings.table_spec import Array, TableSpec
-from paceline.errors import ConfigError
+from paceline.errors import ConfigError, warning
 
 BY_ROW = ("ids", VALUES, "count", "last_step", "last_time")  # entries of a state_dict with a value for each row
 
@@ -29,6 +30,7 @@ class LocalRows:
         self.store = RowStore(spec, None)
         self._optimizer: weakref.ref[optim.Optimizer] | None = None  # the one whose state the store has
         self._before: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()  # those whose state was replaced
+        self._has_warned = False
 
     @property
     def spec(self) -> TableSpec:
@@ -65,6 +67,10 @@ class LocalRows:
 
     def step(self, gradient: RowGradient, optimizer: RowOptimizer) -> None:
         self.store.step(self.store.applied + 1, gradient, optimizer)
+        if self.store.early_share > admission.EARLY_SHARE and not self._has_warned:
+            self._has_warned = True
+            what, why, fix = admission.early_warning(f"Embedding({self.spec.width})", self.spec)
+            warnings.warn(warning(what, why=why, fix=fix).removeprefix("warning: "), stacklevel=4)  # optimizer.step()
 
     def adopt_state(self, optimizer: optim.Optimizer, weight: Tensor) -> None:
         """Makes the store keep this optimizer's state, and moves what the script has loaded from

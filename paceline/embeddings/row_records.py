@@ -132,6 +132,11 @@ def describe_head(head: bytes) -> TableHead:
     return _split(head)[0]
 
 
+def without_counters(head: bytes) -> bytes:
+    """Returns a valid head without counters. ``head`` may be cut off before its own. Raises ConfigError."""
+    return encode_head(_described(head)[0])
+
+
 def fingerprint(head: bytes) -> bytes:
     """Returns the start of a valid head: all but the counters, and their checksum."""
     return bytes(head[: _PREFIX.size + _PREFIX.unpack_from(head)[0]])
@@ -181,6 +186,14 @@ def damaged(why: str) -> ConfigError:
 
 
 def _split(head: bytes) -> tuple[TableHead, memoryview, int]:
+    found, counters, counters_bytes, checksum = _described(head)
+    if len(counters) != counters_bytes:
+        raise damaged(f"the head has {len(counters)} bytes of admission counters instead of {counters_bytes}")
+    return found, counters, checksum
+
+
+def _described(head: bytes) -> tuple[TableHead, memoryview, int, int]:
+    """Returns the description, the bytes behind it, and the size and checksum that the counters should have."""
     if len(head) < _PREFIX.size:
         raise damaged(f"the head has only {len(head)} bytes")
     size, checksum = _PREFIX.unpack_from(head)
@@ -193,10 +206,8 @@ def _split(head: bytes) -> tuple[TableHead, memoryview, int]:
         raise damaged(f"the head cannot be decoded: {error}") from None
     found.spec.check()
     spec, layout = found.spec, found.layout
-    if len(rest) != size + counters_bytes:
-        raise damaged(f"the head has {len(rest) - size} bytes of admission counters instead of {counters_bytes}")
     if (layout.width, layout.dtype) != (spec.width, spec.dtype) or len(layout.widths) != len(layout.state) + 1:
         raise damaged("the columns in the head do not fit its table")
     if any(column.width > spec.width for column in layout.state):
         raise damaged("the optimizer's state in the head is wider than the rows")
-    return found, rest[size:], checksum
+    return found, rest[size:], counters_bytes, checksum

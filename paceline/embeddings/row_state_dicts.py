@@ -18,7 +18,7 @@ from paceline.memory import disk_tensors
 def module_state(rows: RowSource) -> dict[str, Tensor]:
     """Returns "ids", "weight", "count", "last_step" and "last_time" of all live rows, and the table's "seed", "steps"
     and "time". With admission, "sketch" has the encoded counters."""
-    sketch = np.zeros(admission.COUNTERS if rows.spec.admit > 1 else 0, np.uint8)
+    sketch = np.zeros(admission.size_of(rows.spec), np.uint8)
     found, heads = _collect(rows, lambda name: not name.startswith(STATE), sketch)
     found["seed"] = torch.tensor(heads[0].spec.seed)
     found["steps"] = torch.tensor(max(head.steps for head in heads))

@@ -68,6 +68,7 @@ class RowStore:
             with suppress(OSError):  # opening the first file reports the error
                 folder.mkdir(parents=True, exist_ok=True)
         self.table = RowTable(spec, folder)
+        self.early_share = 0.0  # of new ids, how many the sketch admits at their first occurrence
         self._update: RowUpdate | None = None
         self._merged: set[bytes] = set()  # fingerprints of the heads whose counters are in the sketch
         self._sample_at = _SAMPLE  # the number of records at which the store next looks for expired ones
@@ -126,9 +127,11 @@ class RowStore:
         head, places = table.head, table.locate(ids)
         is_new, counters = ~self._is_live(places), None
         if head.spec.admit > 1:
-            before, counters = admission.count(table.sketch, ids[is_new], counts[is_new])
+            before, counters = admission.count(table.sketch, ids[is_new], counts[is_new], head.spec.admit)
+            if len(before):
+                self.early_share = admission.early_share(table.sketch, ids[is_new], head.spec.admit)
             counts, has_row = counts.copy(), ~is_new
-            counts[is_new] += np.minimum(before, head.spec.admit - 1)
+            counts[is_new] += before
             has_row |= counts >= head.spec.admit
             if not has_row[: len(values)].all():
                 values = values[torch.from_numpy(has_row[: len(values)])]

@@ -67,8 +67,9 @@ class RowTable:
         self._file = RecordFile(folder, f"records.{self.state.records_file}", self.head.layout.size_bytes)
         self._index = self._open_index(self.state.index_file, self.state.entries)
         self._redo = GrowingFile(folder, "redo")
-        has_sketch = spec.admit > 1 or self.state.redo[1]
-        self.sketch = GrowingFile(folder, "sketch", admission.COUNTERS).data if has_sketch else np.zeros(0, np.uint8)
+        counters = admission.size_of(spec)
+        has_sketch = counters or self.state.redo[1]
+        self.sketch = GrowingFile(folder, "sketch", counters).data if has_sketch else np.zeros(0, np.uint8)
         if self._commit.data[0] & _IS_COPYING:
             self._copy_redo()
 

@@ -15,6 +15,7 @@ Array = np.ndarray[Any, Any]
 
 SHARDS = 1024
 MAX_ADMIT = 255  # a counter of the admission sketch is one byte
+DISTINCT_IDS, MAX_DISTINCT_IDS = 2_500_000, 330_000_000  # for these, the sketch has 16 MB and 2 GB
 ITEM_BYTES = {"float32": 4, "float64": 8, "bfloat16": 2, "float16": 2}  # the dtypes that rows can have
 _SHARD_SALT = np.uint64(0xD6E8FEB86659FD93)  # makes the shard independent of the index's hash
 _UNITS_S = {"second": 1, "sec": 1, "minute": 60, "min": 60, "hour": 3600, "day": 86_400, "week": 604_800}
@@ -24,7 +25,8 @@ _UNITS_S |= {name + "s": size for name, size in _UNITS_S.items()} | {"s": 1, "h"
 class TableSpec(msgspec.Struct, frozen=True):
     """``width``: how many values a row has. ``seed``, ``scale``: an untrained row has values in [-scale, scale) that
     depend on ``seed`` and its id. ``admit``: the number of occurrences at which an id gets a row. ``expire_steps``,
-    ``expire_s``: a row expires when training has not used it for this long; 0 means never."""
+    ``expire_s``: a row expires when training has not used it for this long; 0 means never. ``distinct_ids``: how many
+    ids the admission sketch is made for."""
 
     width: int
     dtype: str
@@ -33,6 +35,7 @@ class TableSpec(msgspec.Struct, frozen=True):
     admit: int = 0
     expire_steps: int = 0
     expire_s: float = 0.0
+    distinct_ids: int = DISTINCT_IDS
 
     @property
     def expires(self) -> bool:
@@ -46,6 +49,10 @@ class TableSpec(msgspec.Struct, frozen=True):
             raise ConfigError(f"an Embedding has dtype {self.dtype}; it must be one of: {', '.join(ITEM_BYTES)}")
         if type(self.admit) is not int or not 0 <= self.admit <= MAX_ADMIT:
             raise ConfigError(f"admit is {self.admit!r}; it must be a whole number from 0 to {MAX_ADMIT}")
+        if type(self.distinct_ids) is not int or not 1 <= self.distinct_ids <= MAX_DISTINCT_IDS:
+            raise ConfigError(
+                f"distinct_ids is {self.distinct_ids!r}; it must be a whole number from 1 to {MAX_DISTINCT_IDS:_}"
+            )
         if not math.isfinite(self.scale):
             raise ConfigError(f"scale is {self.scale}; it must be finite")
         if not (0 <= self.expire_steps < 2**62 and 0 <= self.expire_s < math.inf):

@@ -51,7 +51,7 @@ class TableStatus(RowMessage, frozen=True):
 
 
 class RestoreRecords(RowMessage, frozen=True):
-    """Adds records of a snapshot to a table that is not filled yet."""
+    """Adds records of a snapshot to a table that is not filled yet. Beside records, ``head`` needs no counters."""
 
     table: Number
     head: bytes
@@ -78,6 +78,7 @@ class AnsweredRows(msgspec.Struct, frozen=True, array_like=True):
     changed: Bytes  # mask of the ids that have values here; empty if all were wanted
     values: Bytes
     rare: Bytes  # mask of the values whose ids are not admitted yet; empty if the table admits all
+    early_share: float = 0.0  # of new ids, how many the table admits at their first occurrence
 
 
 class RowsRead(RowMessage, frozen=True):

@@ -19,6 +19,7 @@ from torch import optim
 
 from paceline.embeddings.row_adagrad import RowAdagrad
 from paceline.embeddings.row_files import piece_rows
+from paceline.embeddings.row_records import without_counters
 from paceline.embeddings.row_store import RowGradient, RowOptimizer, RowSnapshot, RowStore, check_optimizer, mean_of
 from paceline.embeddings.servers import row_messages as said
 from paceline.embeddings.servers.row_arrays import bytes_of, tensor_of
@@ -114,7 +115,7 @@ class RowServer:
                 return self._raise_state(order.table, order.state)
             case said.RestoreRecords() if self._table(order.table).state != said.FILLED:
                 records = np.frombuffer(order.records, np.uint8).reshape(-1, order.record_bytes)
-                self._store(order.table).restore(order.head, records)
+                self._store(order.table).restore(without_counters(order.head) if len(records) else order.head, records)
             case said.KeepSnapshots():
                 return self._keep(order)
             case said.BeginSnapshot():
@@ -164,7 +165,8 @@ class RowServer:
             mask = store.changed(ids, wanted.since)
             ids, changed = ids[mask], bytes_of(mask)
         values, rare = store.read(ids)
-        return said.AnsweredRows(store.steps, changed, bytes_of(values), b"" if rare is None else bytes_of(rare))
+        mask_bytes = b"" if rare is None else bytes_of(rare)
+        return said.AnsweredRows(store.steps, changed, bytes_of(values), mask_bytes, store.early_share)
 
     # --- steps ---
 

@@ -16,11 +16,12 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 
+from paceline.embeddings import admission
 from paceline.embeddings.servers import row_messages as said
 from paceline.embeddings.servers.row_arrays import bytes_of, tensor_of
 from paceline.embeddings.servers.row_client import Records, RowClient
 from paceline.embeddings.table_spec import TableSpec, owners
-from paceline.errors import ConfigError, HostError, PacelineError
+from paceline.errors import ConfigError, HostError, PacelineError, warning
 from paceline.params.table import DTYPES
 from paceline.protocol.applied_steps import RecentSteps
 
@@ -43,6 +44,7 @@ class FetchedRows:
         self.values = torch.empty(len(ids), spec.width, dtype=DTYPES[spec.dtype])
         self.rare = torch.empty(len(ids), dtype=torch.bool) if spec.admit > 1 else None
         self.steps: list[int | None] = [None] * servers  # how many the table had taken on each; None: not read yet
+        self.early_share = 0.0  # the highest that a server has reported: see ``AnsweredRows``
 
     def take(self, server: int, found: said.AnsweredRows) -> None:
         places, count = self.places[server], len(self.ids[self.places[server]])
@@ -52,7 +54,7 @@ class FetchedRows:
         _put(self.values, places, tensor_of(found.values, self.values.dtype, count, self.values.shape[1]))
         if self.rare is not None:
             _put(self.rare, places, tensor_of(found.rare, torch.bool, count))
-        self.steps[server] = found.steps
+        self.steps[server], self.early_share = found.steps, max(self.early_share, found.early_share)
 
     def copy_of(self, ids: Tensor) -> tuple[Tensor, Tensor | None] | None:
         """Returns the values and the mask of rare ids; None unless all ``ids`` are here."""
@@ -78,6 +80,7 @@ class RowReader:
     def __init__(self, client: RowClient, early: RowClient, update: Callable[[], None]) -> None:
         self.client, self._early, self.update = client, early, update
         self.specs = list[TableSpec]()  # by table
+        self.early_shares = dict[int, float]()  # by table, at its last lookup
         self._thread, self._pid = ThreadPoolExecutor(1, "paceline-rows"), os.getpid()
         self._coming = dict[int, Future[_BatchRows]]()  # by the ``id`` of a batch
         self._current: Future[_BatchRows] | None = None
@@ -102,9 +105,11 @@ class RowReader:
                 _fetch(self.client, batch.tables)
                 batch.recent = self.client.recent
             if (found := batch.tables[table].copy_of(ids)) is not None:
+                self.early_shares[table] = batch.tables[table].early_share
                 return found
         rows = FetchedRows(self.specs[table], ids, len(self.client))
         _fetch(self.client, {table: rows})
+        self.early_shares[table] = rows.early_share
         return rows.values, rows.rare
 
     def _batch(self) -> _BatchRows | None:
@@ -128,6 +133,7 @@ class ServedRows:
 
     def __init__(self, reader: RowReader, table: int) -> None:
         self._reader, self._table, self.spec = reader, table, reader.specs[table]
+        self._has_warned = False
 
     def __len__(self) -> int:
         self._reader.update()
@@ -141,6 +147,14 @@ class ServedRows:
 
     def read(self, ids: Tensor) -> tuple[Tensor, Tensor | None]:
         return self._reader.read(self._table, ids)
+
+    def new_warning(self, name: str) -> str:
+        """Returns a warning, once, if the table admits too many ids early; otherwise an empty text."""
+        if self._has_warned or self._reader.early_shares.get(self._table, 0.0) <= admission.EARLY_SHARE:
+            return ""
+        self._has_warned = True
+        what, why, fix = admission.early_warning(name, self.spec)
+        return warning(what, why=why, fix=fix)
 
     def parts(self) -> Iterator[tuple[bytes, Iterator[Records]]]:
         self._reader.update()

@@ -208,7 +208,7 @@ def test_a_gradient_may_be_unsorted_and_have_ids_that_are_not_admitted() -> None
 
 
 def test_a_full_sketch_is_saved_too() -> None:
-    sketch, merged = np.resize(np.arange(7, dtype=np.uint8), admission.COUNTERS), np.ones(admission.COUNTERS, np.uint8)
+    sketch, merged = np.resize(np.arange(7, dtype=np.uint8), 1 << 20), np.ones(1 << 20, np.uint8)
     admission.merge(merged, admission.encode(sketch))
     assert np.array_equal(merged, np.maximum(sketch, 1))
 
