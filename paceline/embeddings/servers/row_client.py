@@ -78,6 +78,7 @@ class RowClient:
     def restore(self, table: int, head: bytes, pieces: Iterable[Records]) -> None:
         """Divides the records of a snapshot among the servers."""
         self.ask_all(row_messages.RestoreRecords(table, head, 8, b""), row_messages.Acknowledged)
+        head = head[: 8 + int.from_bytes(head[:4], "little")]  # without the admission counters: see row_records.py
         for records in pieces:
             whose = owners(records[:, :8].copy().view(np.int64)[:, 0], len(self))
             parts = {server: records[whose == server] for server in range(len(self))}
