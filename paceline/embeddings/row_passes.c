@@ -36,40 +36,70 @@ static long major_faults(void)
     return getrusage(RUSAGE_THREAD, &usage) ? 0 : usage.ru_majflt;
 }
 
-/* Makes the kernel read the pages of these records from the disk, all at once and without waiting for them. */
-static void ask(const char *table, int64_t size, const int64_t *places, int64_t count)
+/* Notices that a pass waits for the disk. Looks in growing blocks, so pages in memory cost few system calls. */
+struct watch {
+    long faults;
+    int64_t block, next;
+};
+
+/* True at most once in a pass: soon after the first page fault that has read from the disk. */
+static inline int has_waited(struct watch *watch, int64_t i)
 {
-    uintptr_t page = sysconf(_SC_PAGESIZE);
-    for (int64_t i = 0; i < count; i++)
-        if (places[i] >= 0) {
-            uintptr_t start = (uintptr_t)(table + places[i] * size);
-            madvise((void *)(start - start % page), start % page + size, MADV_WILLNEED);
-        }
+    if (i != watch->next)
+        return 0;
+    if (major_faults() != watch->faults)
+        return 1;
+    watch->next += watch->block = watch->block < BLOCK ? 4 * watch->block : BLOCK;
+    return 0;
 }
 
-/* Writes the place of each id, -1 if it has none. The index has mask + 1 entries, a power of 2.
- *
- * The first pass reads only the index. The second compares the ids in the records, in growing blocks. When a block has
- * waited for the disk, all other records are requested at once. Records in memory cost one system call for a block. */
-void paceline_locate(const uint64_t *index, int64_t mask, const char *table, int64_t size, const int64_t *ids,
-                     int64_t count, int64_t *places)
+/* Makes the kernel read the pages of these bytes from the disk, without waiting for them. */
+static void ask(const void *bytes, int64_t size)
 {
+    uintptr_t start = (uintptr_t)bytes, offset = start % sysconf(_SC_PAGESIZE);
+    madvise((void *)(start - offset), offset + size, MADV_WILLNEED);
+}
+
+/* Writes the place of the first entry with each id's hash bits, or -1, and brings the records at places below `rows`
+ * into memory. Only reads the table, so another thread may change it meanwhile. The index has mask + 1 entries, a power
+ * of 2. Once a pass has waited for the disk, it requests all its other pages at once. */
+void paceline_fetch(const uint64_t *index, int64_t mask, const char *table, int64_t size, int64_t rows,
+                    const int64_t *ids, int64_t count, int64_t *places)
+{
+    struct watch watch = {major_faults(), 4, 4};
     for (int64_t i = 0; i < count; i++) {
+        if (has_waited(&watch, i))
+            for (int64_t j = i; j < count; j++)
+                ask(index + (mix(ids[j]) & mask), 8);
         if (i + AHEAD < count)
             __builtin_prefetch(index + (mix(ids[i + AHEAD]) & mask));
         uint64_t hash = mix(ids[i]);
-        places[i] = (int64_t)(index[probe(index, mask, hash, hash)] & PLACE) - 1;
+        int64_t place = (int64_t)(__atomic_load_n(index + probe(index, mask, hash, hash), __ATOMIC_RELAXED) & PLACE) - 1;
+        places[i] = place < rows ? place : -1;
     }
-    long faults = major_faults();
-    for (int64_t i = 0, block = 4, check = block; i < count; i++) {
-        if (i == check) {
-            if (major_faults() != faults)
-                ask(table, size, places + i, count - i);
-            else
-                check += block = block < BLOCK ? 2 * block : BLOCK;
-        }
-        if (i + AHEAD < count && places[i + AHEAD] >= 0)
+    watch = (struct watch){major_faults(), 4, 4};
+    for (int64_t i = 0; i < count; i++) {
+        if (has_waited(&watch, i))
+            for (int64_t j = i; j < count; j++)
+                if (places[j] >= 0)
+                    ask(table + places[j] * size, size);
+        if (i + AHEAD < count && places[i + AHEAD] >= 0) {
             __builtin_prefetch(table + places[i + AHEAD] * size);
+            __builtin_prefetch(table + places[i + AHEAD] * size + size - 1);
+        }
+        if (places[i] >= 0) { /* a record may lie in two pages */
+            (void)*(const volatile char *)(table + places[i] * size);
+            (void)*(const volatile char *)(table + places[i] * size + size - 1);
+        }
+    }
+}
+
+/* Writes the place of each id, -1 if it has none. */
+void paceline_locate(const uint64_t *index, int64_t mask, const char *table, int64_t size, const int64_t *ids,
+                     int64_t count, int64_t *places)
+{
+    paceline_fetch(index, mask, table, size, PLACE, ids, count, places);
+    for (int64_t i = 0; i < count; i++) {
         if (places[i] < 0 || *(const int64_t *)(table + places[i] * size) == ids[i])
             continue;
         uint64_t hash = mix(ids[i]), at = hash; /* another id has the same hash bits */
@@ -77,35 +107,6 @@ void paceline_locate(const uint64_t *index, int64_t mask, const char *table, int
             at = probe(index, mask, hash, at);
             places[i] = (int64_t)(index[at++] & PLACE) - 1;
         } while (places[i] >= 0 && *(const int64_t *)(table + places[i] * size) != ids[i]);
-    }
-}
-
-/* Brings the records of these ids into memory, and overwrites `places`. Only reads, and only the first `rows` records,
- * so another thread may change the table meanwhile. After the first wait for the disk, all others are requested at once. */
-void paceline_fetch(const uint64_t *index, int64_t mask, const char *table, int64_t size, int64_t rows,
-                    const int64_t *ids, int64_t count, int64_t *places)
-{
-    for (int64_t i = 0; i < count; i++) {
-        if (i + AHEAD < count)
-            __builtin_prefetch(index + (mix(ids[i + AHEAD]) & mask));
-        uint64_t hash = mix(ids[i]);
-        int64_t place = (int64_t)(__atomic_load_n(index + probe(index, mask, hash, hash), __ATOMIC_RELAXED) & PLACE) - 1;
-        places[i] = place < rows ? place : -1;
-    }
-    long faults = major_faults();
-    for (int64_t i = 0, block = 4, check = block; i < count; i++) {
-        if (i == check) {
-            if (major_faults() != faults)
-                ask(table, size, places + i, count - i);
-            else
-                check += block = block < BLOCK ? 2 * block : BLOCK;
-        }
-        if (i + AHEAD < count && places[i + AHEAD] >= 0)
-            __builtin_prefetch(table + places[i + AHEAD] * size);
-        if (places[i] >= 0) { /* a record may lie in two pages */
-            (void)*(const volatile char *)(table + places[i] * size);
-            (void)*(const volatile char *)(table + places[i] * size + size - 1);
-        }
     }
 }
 
