@@ -66,9 +66,9 @@ class GrowingFile:
         before = os.fstat(self._descriptor).st_size
         try:
             self._memory = map_file(self._descriptor, size_bytes, self._folder)
-        except HostError:
+        except HostError as error:
             os.ftruncate(self._descriptor, before)  # a failed reservation may have taken all free space
-            raise
+            raise HostError(error.what, fix="free some space there, or set TMPDIR to a larger disk") from None
         self._memory.madvise(mmap.MADV_RANDOM)  # a row needs one page, not those around it
         self.data = np.frombuffer(self._memory, np.uint8)
 
