@@ -17,6 +17,8 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 
+from paceline.embeddings.unique_ids import distinct
+
 _Path: TypeAlias = tuple[Any, ...]  # keys and indices from a batch to one of its tensors
 _Slices: TypeAlias = tuple[tuple[int, int | None, int], ...]  # (start, stop, step) for each dimension
 _Layout: TypeAlias = tuple[tuple[int, ...], tuple[int, ...]]  # shape and strides
@@ -82,7 +84,7 @@ class BatchIds:
         guessed = {}
         for table, known in structure.tables.items() if structure else ():
             if parts := [_flat_ids(_cut(leaves[place.path], place.readings[0])) for place in known.places]:
-                guessed[table] = torch.unique(parts[0] if len(parts) == 1 else torch.cat(parts))
+                guessed[table] = torch.from_numpy(distinct((parts[0] if len(parts) == 1 else torch.cat(parts)).numpy()))
         return guessed
 
     def _search(self, known: _TablePlaces, ids: Tensor) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from typing import Any, Self
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
@@ -19,6 +20,7 @@ from paceline.embeddings import window_steps
 from paceline.embeddings.local_rows import BY_ROW, LocalRows
 from paceline.embeddings.row_state_dicts import module_state
 from paceline.embeddings.table_spec import DISTINCT_IDS, TableSpec, parse_expiry
+from paceline.embeddings.unique_ids import with_places
 from paceline.errors import ConfigError
 
 
@@ -88,7 +90,7 @@ class Embedding(nn.Module):
         """Returns each id's place in a matrix, that matrix, and the place of ``padding_idx`` if it is among the ids."""
         if self.window.on_lookup is not None:
             self.window.on_lookup(ids)
-        used, places, counts = torch.unique(_as_int64(ids), return_inverse=True, return_counts=True)
+        used, places, counts = _unique(_as_int64(ids))
         has_padding = False
         if self.padding_idx is not None and (has_padding := bool((is_padding := used == self.padding_idx).any())):
             places, used, counts = _moved_to_end(places, is_padding), used[~is_padding], counts[~is_padding]
@@ -194,6 +196,12 @@ class EmbeddingBag(Embedding):
             include_last_offset=self.include_last_offset,
             padding_idx=padding,
         )
+
+
+def _unique(ids: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """Returns the same as ``torch.unique`` with inverse and counts."""
+    used, places = with_places(ids.numpy().reshape(-1))
+    return torch.from_numpy(used), torch.from_numpy(places.reshape(ids.shape)), torch.from_numpy(np.bincount(places))
 
 
 def _moved_to_end(places: Tensor, is_removed: Tensor) -> Tensor:

@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
+
+from paceline.embeddings import row_kernels
+from paceline.embeddings.unique_ids import with_places
 
 
 class RowGradient(NamedTuple):
@@ -24,15 +28,17 @@ def mean_of(gradients: Sequence[RowGradient], shares: Sequence[float]) -> RowGra
     more. The bits of a row do not depend on the other ids."""
     if len(gradients) == 1:
         return gradients[0] if shares[0] == 1 else gradients[0]._replace(values=gradients[0].values * shares[0])
-    ids, places = torch.unique(torch.cat([one.ids for one in gradients]), return_inverse=True)
-    dtype = gradients[0].values.dtype
-    shape = len(ids), gradients[0].values.shape[1]
-    values = torch.full(shape, -0.0, dtype=torch.promote_types(dtype, torch.float32))  # -0.0 + x has the bits of x
-    for one, share, own in zip(gradients, shares, places.split([len(one.ids) for one in gradients]), strict=True):
-        # not index_add_ with alpha, whose fused multiply-add depends on a value's position
-        values.index_copy_(0, own, values.index_select(0, own).add_(one.values.to(values.dtype) * share))
+    ids, places = with_places(np.concatenate([one.ids.numpy() for one in gradients]), has_runs=True)
+    dtype, start = gradients[0].values.dtype, 0
+    wide = torch.promote_types(dtype, torch.float32)
+    values = torch.full((len(ids), gradients[0].values.shape[1]), -0.0, dtype=wide)  # -0.0 + x has the bits of x
+    for one, share in zip(gradients, shares, strict=True):
+        own = one.values.detach().to(wide).contiguous().numpy()
+        row_kernels.add_rows(values.numpy(), places[start : start + len(own)], own, share)
+        start += len(own)
     used = ids
-    if not all(torch.equal(one.used, one.ids) for one in gradients):
-        used, places = torch.unique(torch.cat([one.used for one in gradients]), return_inverse=True)
-    counts = torch.zeros_like(used).index_add_(0, places, torch.cat([one.counts for one in gradients]))
-    return RowGradient(ids, values.to(dtype), used, counts)
+    if not all(one.used is one.ids for one in gradients):
+        used, places = with_places(np.concatenate([one.used.numpy() for one in gradients]), has_runs=True)
+    counts = np.zeros_like(used)
+    np.add.at(counts, places, np.concatenate([one.counts.numpy() for one in gradients]))
+    return RowGradient(torch.from_numpy(ids), values.to(dtype), torch.from_numpy(used), torch.from_numpy(counts))

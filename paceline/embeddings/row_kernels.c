@@ -44,3 +44,15 @@ enum { SGD, ADAGRAD, SPARSE_ADAM, ROW_ADAGRAD };
 
 STEP_ROWS(paceline_step_float32, float, sqrtf)
 STEP_ROWS(paceline_step_float64, double, sqrt)
+
+/* Adds `share` times each of these rows to the row of `sums` at its place. */
+#define ADD_ROWS(name, T)                                                                                              \
+    void name(T *restrict sums, const int64_t *places, const T *restrict rows, int64_t count, int64_t width, T share)  \
+    {                                                                                                                  \
+        for (int64_t i = 0; i < count; i++)                                                                            \
+            for (int64_t j = 0; j < width; j++)                                                                        \
+                sums[places[i] * width + j] += rows[i * width + j] * share;                                            \
+    }
+
+ADD_ROWS(paceline_add_float32, float)
+ADD_ROWS(paceline_add_float64, double)

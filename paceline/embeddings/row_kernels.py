@@ -39,3 +39,15 @@ def apply(formula: int, rows: Array, gradient: Array, numbers: tuple[float, floa
             sums = state[:, : squares.shape[1]]
             sums += squares
             values -= rate * (gradient / (np.sqrt(sums) + eps))
+
+
+def add_rows(sums: Array, places: Array, rows: Array, share: float) -> None:
+    """Adds ``share`` times ``rows`` to the rows of ``sums`` at these unique places. All arrays are contiguous."""
+    assert rows.shape == (len(places), sums.shape[1]), "each place has a row"
+    assert rows.dtype == sums.dtype, "all gradients of a table have one dtype"
+    if (native := row_passes.native) is not None:
+        add = native.paceline_add_float32 if sums.itemsize == 4 else native.paceline_add_float64
+        add(sums.ctypes.data, places.ctypes.data, rows.ctypes.data, *rows.shape, share)
+    else:
+        with np.errstate(all="ignore"):
+            sums[places] += rows * sums.dtype.type(share)

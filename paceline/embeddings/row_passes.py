@@ -32,6 +32,8 @@ def _load() -> ctypes.CDLL | None:
         library.paceline_initial.argtypes = [at, number, number, ctypes.c_uint64, at]
         library.paceline_step_float32.argtypes = [number, at, number, at, number, number, *[ctypes.c_float] * 4]
         library.paceline_step_float64.argtypes = [number, at, number, at, number, number, *[ctypes.c_double] * 4]
+        library.paceline_add_float32.argtypes = [at, at, at, number, number, ctypes.c_float]
+        library.paceline_add_float64.argtypes = [at, at, at, number, number, ctypes.c_double]
     except (OSError, AttributeError):  # not compiled, or compiled from older sources
         return None
     return library

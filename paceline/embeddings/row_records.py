@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 import zlib
+from functools import lru_cache
 from typing import Annotated
 
 import msgspec
@@ -68,12 +69,14 @@ class RecordLayout(msgspec.Struct, frozen=True):
             start += width
         return found
 
+    @lru_cache(maxsize=64)  # noqa: B019  a layout is small
     def blank(self) -> Array:
-        """Returns one record with zeros and the state's starting values: uint8 [1, size_bytes]."""
+        """Returns one record with zeros and the state's starting values: uint8 [1, size_bytes], read-only."""
         record = np.zeros((1, self.size_bytes), np.uint8)
         columns = self.columns(record)
         for column in self.state:
             columns[column.name].fill_(column.start)
+        record.flags.writeable = False
         return record
 
     def converted(self, records: Array, old: RecordLayout) -> Array:

@@ -22,7 +22,6 @@ from paceline.embeddings.row_records import (
     HEADER_BYTES,
     ID,
     LAST_STEP,
-    VALUES,
     TableHead,
     counters_of,
     decode_records,
@@ -94,25 +93,35 @@ class RowStore:
     def read(self, ids: Tensor) -> tuple[Tensor, Tensor | None]:
         """Returns the values [n, width]; ids without a live row get their initial values. If ``spec.admit`` > 1, also
         returns bool [n], True for those ids. Never creates a row or counts an id."""
-        spec, wanted = self.spec, _array(ids)
+        wanted = _array(ids)
+        return self._read(wanted, self.table.locate(wanted))
+
+    def read_changed(self, ids: Tensor, since: int) -> tuple[Tensor, Tensor, Tensor | None]:
+        """Returns bool [n], True where ``read`` may answer otherwise than it did when ``steps`` was ``since``, and then
+        what ``read`` returns for those ids."""
+        wanted = _array(ids)
         places = self.table.locate(wanted)
-        is_missing = ~self._is_live(places)
+        is_changed = self._is_changed(places, since)
+        return torch.from_numpy(is_changed), *self._read(wanted[is_changed], places[is_changed])
+
+    def _read(self, wanted: Array, places: Array) -> tuple[Tensor, Tensor | None]:
+        spec, is_missing = self.spec, ~self._is_live(places)
         values = torch.empty(len(wanted), spec.width, dtype=DTYPES[spec.dtype])
         self.table.gather(places, HEADER_BYTES, values.view(torch.uint8).numpy())
         if len(missing := np.flatnonzero(is_missing)):
             values.index_copy_(0, torch.from_numpy(missing), row_passes.initial_values(spec, wanted[missing]))
         return values, torch.from_numpy(is_missing) if spec.admit > 1 else None
 
-    def changed(self, ids: Tensor, since: int) -> Tensor:
-        """Returns bool [n]: True where ``read`` may answer otherwise than it did when ``steps`` was ``since``."""
+    def _is_changed(self, places: Array, since: int) -> Array:
         state = self.table.state
         if since == self.steps or not state.restored_at <= since < self.steps:
-            return torch.full((len(ids),), since != self.steps)
-        places = self.table.locate(_array(ids))
+            return np.full(len(places), since != self.steps)
         headers = self._headers(places)
-        then = replace(state.head, steps=since, time_s=0.0)  # the time of that step is not known
-        found = (words(headers)[:, LAST_STEP] > since) | (then.is_live(headers) & ~state.head.is_live(headers))
-        return torch.from_numpy(np.where(places < 0, since < state.dropped_at, found))
+        found = words(headers)[:, LAST_STEP] > since
+        if self.spec.expires:
+            then = replace(state.head, steps=since, time_s=0.0)  # the time of that step is not known
+            found |= then.is_live(headers) & ~state.head.is_live(headers)
+        return np.where(places < 0, since < state.dropped_at, found)
 
     def step(self, number: int, gradient: RowGradient, optimizer: RowOptimizer) -> None:
         """Applies the gradient, counts the used ids and creates rows, all or nothing. Does nothing if ``number`` is not
@@ -178,10 +187,12 @@ class RowStore:
 
     def new_records(self, ids: Array) -> Array:
         """Returns the records of untrained rows."""
-        layout = self.table.head.layout
-        records = layout.blank().repeat(len(ids), axis=0)
+        records = self.table.head.layout.blank().repeat(len(ids), axis=0)
+        if not len(ids):  # torch cannot view an empty tensor as bytes
+            return records
+        values = row_passes.initial_values(self.spec, ids).view(torch.uint8).numpy()
         words(records)[:, ID] = ids
-        layout.columns(records)[VALUES].copy_(row_passes.initial_values(self.spec, ids))
+        records[:, HEADER_BYTES : HEADER_BYTES + values.shape[1]] = values
         return records
 
     def live_places(self, ids: Array) -> Array:

@@ -11,7 +11,10 @@ from paceline.errors import ConfigError
 
 def bytes_of(tensor: Tensor) -> Bytes:
     """Returns a view if the tensor is contiguous."""
-    return tensor.contiguous().view(-1).view(torch.uint8).numpy().data if tensor.numel() else b""
+    if not tensor.numel():
+        return b""
+    array = (tensor.view(torch.int16) if tensor.dtype is torch.bfloat16 else tensor).numpy()  # numpy has no bfloat16
+    return array.ravel().data.cast("B")
 
 
 def tensor_of(data: Bytes, dtype: torch.dtype, *shape: int) -> Tensor:

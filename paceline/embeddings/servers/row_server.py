@@ -161,10 +161,11 @@ class RowServer:
 
     def _read(self, wanted: said.WantedRows) -> said.AnsweredRows:
         store, ids, changed = self._store(wanted.table), tensor_of(wanted.ids, torch.int64), b""
-        if wanted.since is not None:
-            mask = store.changed(ids, wanted.since)
-            ids, changed = ids[mask], bytes_of(mask)
-        values, rare = store.read(ids)
+        if wanted.since is None:
+            values, rare = store.read(ids)
+        else:
+            mask, values, rare = store.read_changed(ids, wanted.since)
+            changed = bytes_of(mask)
         mask_bytes = b"" if rare is None else bytes_of(rare)
         return said.AnsweredRows(store.steps, changed, bytes_of(values), mask_bytes, store.early_share)
 

@@ -45,11 +45,16 @@ class FetchedRows:
         self.rare = torch.empty(len(ids), dtype=torch.bool) if spec.admit > 1 else None
         self.steps: list[int | None] = [None] * servers  # how many the table had taken on each; None: not read yet
         self.early_share = 0.0  # the highest that a server has reported: see ``AnsweredRows``
+        self._asked = [bytes_of(ids if isinstance(own, slice) else ids.index_select(0, own)) for own in self.places]
+
+    def wanted(self, table: int, server: int) -> said.WantedRows:
+        return said.WantedRows(table, self._asked[server], self.steps[server])
 
     def take(self, server: int, found: said.AnsweredRows) -> None:
-        places, count = self.places[server], len(self.ids[self.places[server]])
+        places = self.places[server]
+        count = (self.ids if isinstance(places, slice) else places).numel()
         if self.steps[server] is not None:
-            changed = tensor_of(found.changed, torch.bool, count).nonzero().view(-1)
+            changed = torch.from_numpy(tensor_of(found.changed, torch.bool, count).numpy().nonzero()[0])
             places, count = changed if isinstance(places, slice) else places[changed], len(changed)
         _put(self.values, places, tensor_of(found.values, self.values.dtype, count, self.values.shape[1]))
         if self.rare is not None:
@@ -166,9 +171,7 @@ class ServedRows:
 def _fetch(client: RowClient, tables: Mapping[int, FetchedRows]) -> None:
     """Reads these rows, or those that have changed since they were read."""
     orders = {
-        server: said.ReadRows(
-            [said.WantedRows(t, bytes_of(one.ids[one.places[server]]), one.steps[server]) for t, one in tables.items()]
-        )
+        server: said.ReadRows([rows.wanted(table, server) for table, rows in tables.items()])
         for server in range(len(client))
     }
     for server, answer in client.ask_each(orders, said.RowsRead).items():

@@ -222,7 +222,7 @@ def test_changed_names_every_row_that_reads_otherwise(admit: int) -> None:
         reads.append(now := store.read(ids))
         for since, then in enumerate(reads):
             differs = (then[0] != now[0]).any(1) | (then[1] != now[1] if admit else False)
-            changed = store.changed(ids, since)
+            changed = store.read_changed(ids, since)[0]
             assert not (differs & ~changed).any()
             if since >= max(number - 1, store.table.state.dropped_at):
                 assert changed.sum() <= 800 * (number - since)
@@ -248,7 +248,7 @@ def test_rows_expire_by_the_time_of_the_last_step(monkeypatch: pytest.MonkeyPatc
         monkeypatch.setattr(time, "time", lambda now_s=now_s: now_s)
         store.step(number, gradient_of(torch.tensor([number])), ADAGRAD)
         assert decode_records(*saved(store.snapshot()))["ids"].tolist() == live
-    assert store.changed(torch.tensor([1, 2]), 2).tolist() == [True, False]
+    assert store.read_changed(torch.tensor([1, 2]), 2)[0].tolist() == [True, False]
 
 
 def test_the_space_of_expired_rows_is_used_again(tmp_path: Path) -> None:
