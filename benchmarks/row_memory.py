@@ -1,0 +1,75 @@
+"""Finds the processes of a run by its TMPDIR, and limits the memory of its row servers with a cgroup (version 1)."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Self
+
+import psutil
+
+_LOOK_S, _END_S = 0.05, 30.0
+
+
+def processes_in(folder: Path) -> list[psutil.Process]:
+    """Returns the processes whose TMPDIR is ``folder``. Row servers are not among a launcher's children."""
+    found = []
+    for process in psutil.process_iter():
+        with suppress(psutil.Error):
+            if process.pid != os.getpid() and process.environ().get("TMPDIR") == str(folder):
+                found.append(process)
+    return found
+
+
+class ServerMemory:
+    """While entered, moves the keeper and the row servers with this TMPDIR into a new cgroup below this process's own.
+
+    The limit covers pages of files, and all that the servers allocate. It does not cover the import of torch in the
+    keeper. Raises OSError if the cgroup cannot be made."""
+
+    def __init__(self, folder: Path, limit_bytes: int) -> None:
+        lines = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
+        own = next((path for _, kinds, path in lines if "memory" in kinds.split(",")), None)
+        if own is None:
+            raise OSError("the memory controller of cgroup version 1 is not mounted")
+        self._group = Path(f"/sys/fs/cgroup/memory{own}", f"paceline-rows-{os.getpid()}-{folder.name}")
+        self._group.mkdir()
+        (self._group / "memory.limit_in_bytes").write_text(str(limit_bytes))
+        self._folder, self._ended, self._thread = folder, threading.Event(), threading.Thread(target=self._move)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._ended.set()
+        self._thread.join()
+        until_s = time.monotonic() + _END_S
+        while self._read("cgroup.procs") and time.monotonic() < until_s:  # the keeper deletes the rows
+            time.sleep(_LOOK_S)
+        self._group.rmdir()
+
+    @property
+    def peak_bytes(self) -> int:
+        return int(self._read("memory.max_usage_in_bytes"))
+
+    @property
+    def kills(self) -> int:
+        """How many processes the kernel has killed for lack of memory."""
+        return int(self._read("memory.oom_control").rpartition("oom_kill ")[2].split()[0])
+
+    def _read(self, name: str) -> str:
+        return (self._group / name).read_text()
+
+    def _move(self) -> None:
+        while not self._ended.wait(_LOOK_S):
+            if not self._read("cgroup.procs"):  # servers that the keeper forks later inherit its cgroup
+                for process in processes_in(self._folder):
+                    with suppress(psutil.Error, ProcessLookupError):
+                        if process.name() == "paceline:keeper":
+                            (self._group / "cgroup.procs").write_text(str(process.pid))
+                            for server in process.children():
+                                (self._group / "cgroup.procs").write_text(str(server.pid))
