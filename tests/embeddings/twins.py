@@ -7,7 +7,7 @@ applied the same gradients as the run, with the same weights, in the same order.
 
 Faults, each once: ``server`` kills a row server, ``keeper`` their parent, ``stop`` is Ctrl-C. Worker 1 kills itself
 ``between`` two servers' gradients, ``before`` its dense gradient, or ``after`` the step but before the servers know of
-it. ``both`` kills the servers and all workers then.
+it. ``both`` kills the servers and all workers then. ``grow@0`` adds a table that gets new rows in each step.
 """
 
 import json
@@ -90,9 +90,12 @@ class Twins(nn.Module):
         self.own = paceline.Embedding(1, scale=0.0, dtype=torch.float64)  # a row for each sample
         self.dense_shared = nn.Parameter(torch.zeros(IDS, WIDTH, dtype=torch.float64))
         self.dense_own = nn.Parameter(torch.zeros(SAMPLES, 1, dtype=torch.float64))
+        self.growing = paceline.Embedding(1024) if ["grow", "0"] in faults else None
 
     def forward(self, ids, places, samples):
         rows = self.shared(ids).sum(1) + self.own(samples)
+        if self.growing is not None:
+            rows = rows + 0 * self.growing(samples + SAMPLES * run.step).sum()
         return rows + self.dense_shared[places].sum(1) + self.dense_own[samples]
 
 
