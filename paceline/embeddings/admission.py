@@ -18,6 +18,7 @@ from paceline.embeddings.table_spec import MAX_DISTINCT_IDS, SHARDS, Array, Tabl
 EARLY_SHARE = 0.05  # of new ids that may be admitted at their first occurrence, before the user is warned
 _COUNTERS_PER_ID = 6.5  # gives that share: (1 - exp(-3 / 6.5)) ** 3
 _LEAST_BITS, _MOST_BITS = 10, 21  # a shard has 2^bits counters
+_LEAST_IDS = 160_000  # the smallest sketch is enough for so many
 _SALT = np.uint64(0xA0761D6478BD642F)
 _SHIFTS = np.arange(3)[:, None] * _MOST_BITS  # the same for all sizes, so a sketch can be merged into a larger one
 _SAMPLE = 1 << 14  # counters that are read to estimate the share
@@ -62,7 +63,7 @@ def early_share(sketch: Array, ids: Array, admit: int) -> float:
 
 def early_warning(name: str, spec: TableSpec) -> tuple[str, str, str]:
     """Returns what has happened, why, and the fix, for a table whose ``early_share`` is above ``EARLY_SHARE``."""
-    more = min(10 * spec.distinct_ids, MAX_DISTINCT_IDS)
+    more = min(10 * max(spec.distinct_ids, _LEAST_IDS), MAX_DISTINCT_IDS)
     return (
         f"{name} admits more than {EARLY_SHARE:.0%} of new ids before they have occurred {spec.admit} times",
         f"it has counted more distinct ids than its counters are made for (distinct_ids={spec.distinct_ids:_})",
