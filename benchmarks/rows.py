@@ -35,9 +35,10 @@ from benchmarks.row_trainings import IDS, SIZED, WAYS, ClickData
 from benchmarks.teams import Team, TeamError
 from paceline.memory.disk_tensors import folder_on_disk
 
-_VARIANTS = ("late", "saving")  # of "sync"; they mean something only in its group
+_VARIANTS = ("async", "late", "saving")  # of "sync"; a group of their own would take minutes to fill
 _SPARSE_COPIES = 4  # of values and state, roughly: each worker makes its own before they share one
 _RECORD_BYTES = 48  # of a paceline.Embedding's row besides values and state: its header, and its part of the index
+_FILL_S = 900.0  # time limit for filling the tables
 _USABLE = 0.8  # share of the machine's memory
 
 
@@ -63,6 +64,10 @@ class RowTeam(Team):
     def _command(self, job: str, rank: int) -> list[str]:
         words = self.way.name, *astuple(self._data), rank, self._path
         return [sys.executable, "-m", "benchmarks.row_trainings", *map(str, words)]
+
+    def ready(self) -> None:
+        with patch("benchmarks.teams._START_S", _FILL_S):
+            super().ready()
 
     def cpu_s(self) -> float:
         self._members, total_s = self._members or processes_in(self._folder), 0.0
@@ -125,7 +130,7 @@ def _groups(ways: list[str], data: ClickData, *, is_limited: bool) -> tuple[list
         elif groups and sum(map(size_bytes, [*groups[-1], way])) <= room_bytes:
             groups[-1].append(way)
         elif way in _VARIANTS and "sync" in ways[: ways.index(way)]:
-            left_out.append(f"{way:8}{WAYS[way].told:39}does not fit beside sync")
+            left_out.append(f"{way:8}{WAYS[way].told:39}does not fit beside sync; alone: --ways {way}")
         else:
             groups.append([way])
     return groups, left_out
