@@ -13,6 +13,9 @@ A change reserves all disk space, writes ``redo`` and the other slot, and stores
 ``redo`` to the other files, and stores the byte again to say so. A new process repeats an unfinished copy. New files of
 records or of the index count when a valid slot names them. Nothing is synced: the files outlive the process, but not a
 crash of the machine.
+
+The records may be much larger than memory. The index, 11 to 21 bytes a row, must fit with room to spare: new ids go to
+random pages of it, and building an index of 128 MB with 160 MB for all files did not finish within 100 s.
 """
 
 from __future__ import annotations
