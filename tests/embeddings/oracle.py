@@ -65,7 +65,7 @@ def clip(model):
 
 
 def difference(name, *, clips=False, every=1):
-    samples = SAMPLES if every == 1 else 4 * every * BATCH * run.num_workers
+    samples = SAMPLES if every == 1 else SAMPLES - SAMPLES % (every * BATCH * run.num_workers)
     model = Clicks(paceline.Embedding(4, scale=1.0), paceline.EmbeddingBag(4, scale=1.0))
     if name == "AdamW":  # torch's has no sparse gradients: compares with paceline's table in one process
         plain = Clicks(paceline.Embedding(4, scale=1.0), paceline.EmbeddingBag(4, scale=1.0))
