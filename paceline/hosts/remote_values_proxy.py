@@ -23,7 +23,7 @@ from paceline.hosts.allreduce.mirror_proxy import Forward
 from paceline.hosts.changed_rows import ChangedRows
 from paceline.hosts.host_push_proxy import leave
 from paceline.hosts.last_step_proxy import Positions
-from paceline.hosts.links.rebuild_optimizer import make, parameters_of, set_state
+from paceline.hosts.links.rebuild_optimizer import add_window, make, parameters_of, set_state
 from paceline.hosts.links.worker_link_proxy import ProxyConnection
 from paceline.hosts.remote_gradients_proxy import ProxyGradients
 from paceline.hosts.servers.server_values import send_span
@@ -56,6 +56,8 @@ def wrap(
     if index > len(seat.exchanges):
         raise ConfigError(f"worker {seat.rank} wants to replace exchange {index}, which does not exist")
     optimizer, names, with_rows = make(asked)
+    if not asked.parameters:  # the worker's optimizer has only embeddings on row servers
+        add_window(optimizer)
     check_crew(asked, seat.rank, seat.context.job.workers)
     collectives.keeps = shares_memory
     fetch = partial(fetch_initial_values, line, parameters_of(optimizer), optimizer)

@@ -121,6 +121,6 @@ class EarlyBuckets:
     def forget_announced(self) -> None:
         self._announced, self._replica.early = set(), set()
         self._left = [len(bucket.params) for bucket in self._buckets]
-        self._expected_passes = max(1, *self._passes)
+        self._expected_passes = max([1, *self._passes])
         self._passes = [0] * len(self._passes)
         self._paused = _PAUSE_STEPS if self._wrong > 1 else max(self._paused - 1, 0)

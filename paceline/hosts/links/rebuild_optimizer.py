@@ -10,7 +10,7 @@ from torch import nn, optim
 from paceline.errors import ConfigError
 from paceline.network.mail import MOST_BYTES, SentState, without_values
 from paceline.params import optimizers
-from paceline.params.table import DTYPES, ParameterEntry, zeros
+from paceline.params.table import DTYPES, WINDOW, ParameterEntry, is_window, zeros
 from paceline.protocol.hosts.calls import Parameter, SharedOptimizer
 
 
@@ -41,7 +41,14 @@ def make(asked: SharedOptimizer) -> tuple[optim.Optimizer, dict[int, str], set[i
 
 
 def parameters_of(optimizer: optim.Optimizer) -> list[nn.Parameter]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    return [parameter for group in optimizer.param_groups for parameter in group["params"] if not is_window(parameter)]
+
+
+def add_window(optimizer: optim.Optimizer) -> None:
+    """Adds a stand-in for a ``paceline.Embedding``, since an optimizer without any parameter is refused."""
+    window = nn.Parameter(torch.empty(0))
+    setattr(window, WINDOW, None)
+    optimizer.param_groups[0]["params"].append(window)
 
 
 def set_state(optimizer: optim.Optimizer, state: SentState) -> None:
