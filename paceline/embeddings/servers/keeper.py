@@ -176,8 +176,8 @@ def _readable(descriptors: Sequence[int], timeout_s: float | None = None) -> lis
     return [descriptor for descriptor, _ in poll.poll(None if timeout_s is None else 1000 * timeout_s)]
 
 
-def _new_folder(parent: Path) -> Path:
-    """Makes a folder that is locked while this process lives. First deletes those of keepers that were killed."""
+def delete_abandoned_rows(parent: Path) -> None:
+    """Deletes the folders of keepers that were killed, or whose machine has lost its power."""
     for old in parent.glob(f"{_PREFIX}*"):
         with suppress(OSError):
             status = old.lstat()
@@ -185,6 +185,11 @@ def _new_folder(parent: Path) -> Path:
                 with (old / "lock").open("rb") as lock:
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     shutil.rmtree(old)
+
+
+def _new_folder(parent: Path) -> Path:
+    """Makes a folder that is locked while this process lives."""
+    delete_abandoned_rows(parent)
     folder = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
     fcntl.flock(os.open(folder / "new", os.O_CREAT | os.O_RDWR, 0o600), fcntl.LOCK_EX)
     (folder / "new").rename(folder / "lock")

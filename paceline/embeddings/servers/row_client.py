@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -24,17 +25,17 @@ Records = np.ndarray[Any, np.dtype[np.uint8]]  # [rows, bytes of a record]; a re
 PIECE_BYTES = 4 << 20  # of records in one message
 _START_S = 180.0  # a slow machine imports torch in a minute
 _LOST_S = 60.0  # the launcher notices a lost machine earlier, and ends the run
-_TRIES = 30
+_TRIES = 6
 _AGAIN_S = 0.2
 _ANSWERS: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(row_messages.RowAnswer)
 
 
 class RowClient:
     """Not thread-safe. A forked process gets connections of its own. The methods raise the server's error, or
-    HostError."""
+    HostError. ``lost``: set if a host's servers are gone for good, so that no request is sent again."""
 
-    def __init__(self, addresses: Sequence[RowAddress], key: bytes) -> None:
-        self._addresses, self._key, self._pid = addresses, key, os.getpid()
+    def __init__(self, addresses: Sequence[RowAddress], key: bytes, lost: threading.Event | None = None) -> None:
+        self._addresses, self._key, self._lost, self._pid = addresses, key, lost, os.getpid()
         self._sockets = dict[int, socket.socket]()
         self._unread = set[int]()  # servers that will send an answer before they take the next request
         self.recent: Mapping[int, RecentSteps] = {}  # sent with each request
@@ -136,6 +137,8 @@ class RowClient:
                 return _checked(server, self._receive(server), kind)
             except OSError as error:
                 is_sent, tries = False, tries + 1
+                if self._lost is not None and self._lost.is_set():
+                    raise HostError("no checkpoint is saved, since row servers are lost") from None
                 if tries > _TRIES and time.monotonic() > began_s + _LOST_S:
                     raise HostError(
                         f"row server {server} does not answer: {error.strerror or error}",

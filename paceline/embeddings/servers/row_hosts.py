@@ -41,7 +41,7 @@ class RowHosts(RowHolder):
         self._served: ServedTables | None = None
         self._new = SimpleQueue[tuple[int, str, int] | None]()  # number, name and optimizer of each table to fill
         self._keepers = dict[threading.Thread, socket.socket]()
-        self._is_closed = False
+        self._is_closed, self._has_lost = False, threading.Event()
 
     def serve(self, told: bytes) -> None:
         try:
@@ -87,7 +87,7 @@ class RowHosts(RowHolder):
 
     def _client(self) -> RowClient:
         assert self._served is not None
-        return RowClient(row_messages.server_addresses(self._served.keepers), self._served.key)
+        return RowClient(row_messages.server_addresses(self._served.keepers), self._served.key, self._has_lost)
 
     def _watch(self, keeper: KeeperAddresses, key: bytes) -> None:
         """Holds the connection that keeps a host's servers alive."""
@@ -102,6 +102,7 @@ class RowHosts(RowHolder):
             if not self._is_closed:
                 was_up = threading.current_thread() in self._keepers
                 self._report(messages.Failed.of(_lost(keeper, error, was_up=was_up)))
+            self._has_lost.set()
 
     # --- a resumed run ---
 

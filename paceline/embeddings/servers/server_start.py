@@ -23,6 +23,7 @@ from paceline.embeddings.servers.row_messages import KeeperAddresses, RowAddress
 from paceline.engine.worker.row_seat import RowCalls
 from paceline.errors import HostError
 from paceline.memory.borrow import this_host
+from paceline.memory.disk_tensors import folder_on_disk
 from paceline.network.job_key import KEY_BYTES
 
 LOOK_S = 0.02
@@ -50,6 +51,8 @@ def find_servers(run: RowCalls, job: Job, name: str, address: str) -> tuple[byte
         place = plan.hosts.index(this_host())
         if not run.agree(f"keeper-{place}", b""):
             _start_keeper(run, place, plan, name, address)
+    else:  # this host may have had servers before it was lost
+        keeper.delete_abandoned_rows(Path(folder_on_disk()))
     return plan.key, [_await_keeper(run, place) for place in range(len(plan.hosts))]
 
 

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from paceline.config import Job
-from paceline.engine.checkpoint.checkpoints import Loaded
+from paceline.engine.checkpoint.checkpoints import Checkpoints, Loaded
+from paceline.engine.epochs import past_passes, past_sums
 from paceline.engine.launcher.run_local import run_local
 from paceline.engine.process.program import Script
 from paceline.engine.process.setup import decode_job
-from paceline.errors import HostError, NotBack, PacelineError, UsageError
+from paceline.errors import HostError, Interrupted, NotBack, PacelineError, ServerLost, UsageError
 from paceline.events import Metric, Notice, Record, Started, Summary, read_records
 from paceline.hosts.links.proxy_door import Door
 from paceline.hosts.starters.coordinator_address import ports_of
@@ -25,6 +26,7 @@ from paceline.hosts.starters.ray_actors import ActorTask, serve_store
 from paceline.hosts.starters.ssh_hosts import threads_each
 from paceline.network.job_key import FILE_VARIABLE, VARIABLE
 
+FROM_THE_START = "from the start, as there is no checkpoint,"
 _COME_S = 180.0  # time limit for a worker's first connection: a slow machine imports torch in a minute
 
 
@@ -56,44 +58,21 @@ class Coordination:
     reach: Reach | None = None
 
     def run(self, resume: Loaded | None, watch: Callable[[Record], None], news: str = "") -> Summary:
-        """Trains until the run ends. ``news``: a first line for its events. Raises Yielded, or the run's error."""
-        order, asked = self.order, decode_job(self.order.job)
-        job = replace(asked, workers=self.workers)
-        if order.fewest < asked.workers:
-            job = replace(job, min_workers=order.fewest)
-        names = tuple(order.machines[machine].name for machine in self.ranks)
-        address, ports = self.held[0].getsockname()[0], ports_of(job, self.held)[0]
-        door = Door(address, ports, os.urandom(8).hex(), os.getpid(), job.insecure, come_s=_COME_S, machines=names)
-        hands = Hands(order, self.line, self.ranks, self.workers, _Tasks(self, job, door), self.reach)
-        before = _trained_before(order.directory, resume)
+        """Trains until the run ends; returns to the newest checkpoint whenever row servers are lost. ``news``: a first
+        line for the run's events. Raises Yielded, or the run's error."""
+        order, summaries = self.order, list[Summary]()
+        hands = Hands(order, self.line, self.reach)
 
         def seen(record: Record) -> None:
-            if isinstance(record, Started):
-                hands.trained = before
-            elif isinstance(record, Metric) and hands.trained is not None:
-                hands.trained = TrainedSoFar(record.step, hands.trained.samples + max(record.samples, 1))
-            if hands.winner is None or not isinstance(record, Summary | Notice):
+            if isinstance(record, Summary):
+                summaries[:] = [record]  # each return to a checkpoint has one, and only the last is shown
+            elif hands.winner is None or not isinstance(record, Notice):
                 watch(record)
 
-        if news:
-            hands.tell(news)
-        readable, writable = os.pipe()
-        hands.begin(readable)
-        own = order.machines[order.me]
         os.environ.pop(FILE_VARIABLE, None)
         os.environ[VARIABLE] = order.key  # for the proxies
         try:
-            return run_local(
-                job,
-                Script(Path(own.script), own.args),
-                watch=seen,
-                argv=order.argv,
-                resume=resume,
-                asked=asked,
-                roles=lambda job, opened: door.roles(),
-                report=writable,
-                directory=order.directory,
-            )
+            return self._outlive_servers(hands, resume, seen, news)
         except PacelineError as error:
             if hands.winner is not None:
                 (order.directory / "summary.json").unlink(missing_ok=True)  # the run has not ended
@@ -110,6 +89,83 @@ class Coordination:
         finally:
             del os.environ[VARIABLE]
             hands.close()
+            if summaries and hands.winner is None:
+                watch(summaries[0])
+
+    def _outlive_servers(
+        self, hands: Hands, resume: Loaded | None, watch: Callable[[Record], None], news: str
+    ) -> Summary:
+        """Raises ServerLost after more than ``--restarts`` losses without a newer checkpoint."""
+        run, job, losses = self, decode_job(self.order.job), 0
+        while True:
+            try:
+                return run._train(hands, resume, watch, news)
+            except ServerLost as lost:
+                if lost.stopped_by or hands.is_ending:
+                    raise
+                try:
+                    before, resume = resume, newest_checkpoint(self.order.directory)
+                    is_newer = resume is not None and (before is None or resume.step > before.step)
+                    losses = 1 if is_newer else losses + 1
+                    if losses > job.restarts:
+                        raise
+                    run = run._on(hands.await_losses())
+                except KeyboardInterrupt:
+                    raise Interrupted("stopped while the run was returning to its last checkpoint") from None
+                where = FROM_THE_START if resume is None else f"from the checkpoint of step {resume.step:,}"
+                news = f"{lost.what.partition(',')[0]}; the run continues {where} with {run.workers} worker"
+                news += "s" * (run.workers != 1)
+
+    def _on(self, machines: Collection[int]) -> Coordination:
+        """Gives the first ranks to the workers of these machines. If they are too few, the run waits for the others."""
+        there = [machine for machine in self.ranks if machine in machines]
+        if len(there) < self.order.fewest:
+            return replace(self, workers=len(self.ranks))
+        return replace(self, ranks=[*there, *(one for one in self.ranks if one not in machines)], workers=len(there))
+
+    def _train(self, hands: Hands, resume: Loaded | None, watch: Callable[[Record], None], news: str) -> Summary:
+        order, asked = self.order, decode_job(self.order.job)
+        job = replace(asked, workers=self.workers)
+        if order.fewest < asked.workers:
+            job = replace(job, min_workers=order.fewest)
+        names = tuple(order.machines[machine].name for machine in self.ranks)
+        address, ports = self.held[0].getsockname()[0], ports_of(job, self.held)[0]
+        door = Door(address, ports, os.urandom(8).hex(), os.getpid(), job.insecure, come_s=_COME_S, machines=names)
+        before, own = _trained_before(order.directory, resume), order.machines[order.me]
+
+        def seen(record: Record) -> None:
+            if isinstance(record, Started):
+                hands.trained = before
+            elif isinstance(record, Metric) and hands.trained is not None:
+                hands.trained = TrainedSoFar(record.step, hands.trained.samples + max(record.samples, 1))
+            watch(record)
+
+        readable, writable = os.pipe()
+        hands.begin(self.ranks, self.workers, _Tasks(self, job, door), readable)
+        if news:
+            hands.tell(news)
+        return run_local(
+            job,
+            Script(Path(own.script), own.args),
+            watch=seen,
+            argv=order.argv,
+            resume=resume,
+            asked=asked,
+            roles=lambda job, opened: door.roles(),
+            report=writable,
+            directory=order.directory,
+        )
+
+
+def newest_checkpoint(directory: Path) -> Loaded | None:
+    """Returns the checkpoint from which a run continues. If there is none, deletes what the run has noted of its
+    epochs, since it starts again."""
+    checkpoints = Checkpoints(directory)
+    if checkpoints.paths():
+        return checkpoints.load()
+    for name in (past_passes.NAME, past_sums.NAME):
+        (directory / name).unlink(missing_ok=True)
+    return None
 
 
 def _trained_before(directory: Path, resume: Loaded | None) -> TrainedSoFar:

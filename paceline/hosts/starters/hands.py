@@ -40,37 +40,26 @@ from paceline.protocol.hosts.succession import LOST_TICKS
 Reach = Callable[[Order], subprocess.Popen[bytes]]  # starts the hand of machine ``me`` over SSH
 _TURN_S = 0.5
 _AGAIN_S = 2.0  # pause before a worker or a hand is started again
+_NOTICED_S = 4.0  # by how much the time limits of row servers and of hands may differ
 _BLOCKED_S = 600.0  # the same for a worker that could not connect, as behind a firewall
 
 
 class Hands(threading.Thread):
     """Starts workers in a thread of its own, which also handles all that happens to them. Call ``close`` at the end.
 
-    ``ranks``: the machine of each worker; the first ``workers`` of them begin. ``task``: returns the task of the worker
-    of a rank. ``reach``: None if the coordinator has taken over, and has no SSH.
+    ``reach``: None if the coordinator has taken over, and has no SSH.
     """
 
-    def __init__(
-        self,
-        order: Order,
-        line: HandLine,
-        ranks: Sequence[int],
-        workers: int,
-        task: Callable[[int], ActorTask],
-        reach: Reach | None,
-    ) -> None:
+    def __init__(self, order: Order, line: HandLine, reach: Reach | None) -> None:
         super().__init__(name="paceline-hands", daemon=True)
-        self._order, self._line, self._ranks, self._task, self._reach = order, line, ranks, task, reach
+        self._order, self._line, self._reach = order, line, reach
         self._steps = SimpleQueue[Callable[[], None] | None]()  # what this thread does next; None: it ends
         self._sessions = Processes(lambda over: self._steps.put(partial(self._session_ended, over)))  # by machine
         self._reach_s = dict[int, float]()  # by machine: from when its hand may be started again
         self._view: View | None = None
         self._met = set[int]()  # machines whose hands have obeyed this coordinator
-        self._awaited = dict[int, float | None]()  # rank of a worker that has not connected -> when to start it
-        self._known = set[int]()  # ranks of workers that have been connected
+        self._has_lost = threading.Event()  # set if a machine was lost since ``begin``
         self._attempts = Counter[int]()  # by rank: how often a worker was started
-        self._out = dict.fromkeys(range(workers, len(ranks)), 0.0)  # rank that the run does without -> when it may join
-        self._leaving = dict[int, float]()  # rank that the launcher must give up -> for how many seconds
         self._requests = list[messages.AnyMessage]()  # for the launcher, which may not listen yet
         self._began_s, self._told = time.monotonic(), TrainedSoFar(-1, 0)
         self._standby: int | None = None  # the last one that the user was told of
@@ -79,11 +68,35 @@ class Hands(threading.Thread):
         self.winner: int | None = None  # the machine to whose coordinator this one has yielded
         self.heir: str | None = None  # name of the machine that continues the run, if this one shuts down
 
-    def begin(self, report: int) -> None:
-        """``report``: file descriptor for reading the reports of proxies."""
-        threading.Thread(target=self._read_reports, args=(report,), daemon=True).start()
-        threading.Thread(target=self._read_line, daemon=True).start()
-        self.start()
+    def begin(self, ranks: Sequence[int], workers: int, task: Callable[[int], ActorTask], report: int) -> None:
+        """Called before each launcher starts. ``ranks``: the machine of each worker; the first ``workers`` of them
+        begin. ``task``: returns the task of the worker of a rank. ``report``: file descriptor for reading the reports
+        of proxies."""
+        self.trained = None
+        self._steps.put(partial(self._reset, ranks, workers, task))
+        threading.Thread(target=self._read_reports, args=(report, task), daemon=True).start()
+        if self.ident is None:
+            threading.Thread(target=self._read_line, daemon=True).start()
+            self.start()
+
+    def _reset(self, ranks: Sequence[int], workers: int, task: Callable[[int], ActorTask]) -> None:
+        self._ranks, self._task = ranks, task
+        self._awaited = dict[int, float | None]()  # rank of a worker that has not connected -> when to start it
+        self._known = set[int]()  # ranks of workers that have been connected
+        self._out = dict.fromkeys(range(workers, len(ranks)), 0.0)  # rank that the run does without -> when it may join
+        self._leaving = dict[int, float]()  # rank that the launcher must give up -> for how many seconds
+        self._has_lost.clear()
+
+    def await_losses(self) -> Sequence[int]:
+        """Returns the machines that are left after row servers were lost. Their loss may be noticed a moment before
+        that of their machine, so this waits for it."""
+        self._has_lost.wait(_NOTICED_S)
+        return () if self._view is None else self._view.present
+
+    @property
+    def is_ending(self) -> bool:
+        """True if this coordinator must not train any more: it has yielded, was stopped, or its machine shuts down."""
+        return self.winner is not None or (self._view is not None and (self._view.stops or self._view.shuts_down))
 
     def tell(self, text: str) -> None:
         """Adds a line to the run's events."""
@@ -92,7 +105,8 @@ class Hands(threading.Thread):
     def close(self) -> None:
         """Ends this thread. The hands end, too, unless another coordinator has the run."""
         self._steps.put(None)
-        self.join()
+        if self.ident is not None:
+            self.join()
         self._line.hang_up()
         self._sessions.end()  # a hand outlives its SSH session
 
@@ -112,11 +126,11 @@ class Hands(threading.Thread):
                 self._told = self.trained
                 self._line.send(self._told)
 
-    def _read_reports(self, report: int) -> None:
+    def _read_reports(self, report: int, task: Callable[[int], ActorTask]) -> None:
         with os.fdopen(report, "rb") as lines:
             for line in lines:
                 rank, what = line.split()
-                self._steps.put(partial(self._reported, int(rank), what.decode()))
+                self._steps.put(partial(self._reported, int(rank), what.decode(), task))
 
     def _read_line(self) -> None:
         for message in self._line:
@@ -124,7 +138,9 @@ class Hands(threading.Thread):
         lost = HostError("the process that starts this machine's workers has ended", fix="paceline attach")
         self._steps.put(lambda: self._requests.append(messages.Failed.of(lost)))
 
-    def _reported(self, rank: int, what: str) -> None:
+    def _reported(self, rank: int, what: str, task: Callable[[int], ActorTask]) -> None:
+        if task is not self._task:  # the proxy of an earlier launcher
+            return
         self._awaited.pop(rank, None)
         if what == WAITS:
             self._awaited[rank] = 0.0
@@ -161,6 +177,7 @@ class Hands(threading.Thread):
         for machine in set(before.present) - set(view.present):
             self._sessions.end(machine)  # ssh would notice the loss only after 45 s
             self._reach_s[machine] = 0.0
+            self._has_lost.set()
         if view.standby not in (None, self._standby):
             assert view.standby is not None
             self._standby = view.standby

@@ -119,7 +119,7 @@ class CopySender(threading.Thread):
         for name in _REWRITTEN:  # read first and sent last: a summary must not arrive before the last lines
             with suppress(OSError):
                 rewritten[name] = (self._directory / name).read_bytes()
-        if self.hands_over:
+        if self.hands_over or not self._is_last.is_set():  # a run that returns to a checkpoint has one for a moment
             rewritten.pop("summary.json", None)
         logs = (f"logs/{path.name}" for path in self._directory.glob("logs/*"))
         for name in filter(_GROWING.fullmatch, ("events.jsonl", "metrics.jsonl", *logs)):
