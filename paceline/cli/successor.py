@@ -16,12 +16,11 @@ from paceline.cli.options import ShowFlags
 from paceline.cli.run import train
 from paceline.config import Job
 from paceline.engine.checkpoint.checkpoints import Checkpoints
-from paceline.engine.epochs import past_passes, past_sums
 from paceline.engine.process.kernel_attributes import die_with
 from paceline.engine.process.program import Script
 from paceline.engine.process.setup import decode_job
 from paceline.events import Record, Summary
-from paceline.hosts.starters.coordinating import Coordination
+from paceline.hosts.starters.coordinating import FROM_THE_START, Coordination, newest_checkpoint
 from paceline.hosts.starters.coordinator_address import hold_ports
 from paceline.hosts.starters.hand_orders import HandLine, Takeover
 from paceline.hosts.starters.standby_worker import add_last_step
@@ -42,10 +41,7 @@ def main(parent: int, line: int, worker: int) -> NoReturn:
         assert address is not None
         checkpoints = Checkpoints(order.directory, job.keep or 2)
         why = add_last_step(socket.socket(fileno=worker), hand_folder(order.directory, order.me), checkpoints)
-        resume = checkpoints.load() if checkpoints.paths() else None
-        for name in (past_passes.NAME, past_sums.NAME) if resume is None else ():
-            (order.directory / name).unlink(missing_ok=True)
-        where = "from the start, as there is no checkpoint,"
+        resume, where = newest_checkpoint(order.directory), FROM_THE_START
         if resume is not None:
             where = f"after step {resume.step:,}" if why is None else f"from the checkpoint of step {resume.step:,}"
         lost, workers = order.machines[told.lost].name, plural(len(there), "worker")
