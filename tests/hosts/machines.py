@@ -184,11 +184,15 @@ class Machines:
 
 
 @contextmanager
-def some_machines(count: int, folder: Path, *, timeout_s: float = 600.0, shares: bool = False) -> Iterator[Machines]:
-    """``shares``: the machines have one disk, as with a file server."""
+def some_machines(
+    count: int, folder: Path, *, timeout_s: float = 600.0, shares: bool = False, variables: str = ""
+) -> Iterator[Machines]:
+    """``shares``: the machines have one disk, as with a file server. ``variables``: names of those that SSH passes."""
     for name in ("work", "board", "bin"):
         (folder / name).mkdir()
     runner, settings = Runner(folder / "work", timeout_s), ["IdentitiesOnly yes", "IdentityAgent none"]
+    settings += [f"SendEnv {variables}"] if variables else []
+    accepted = f"AcceptEnv {variables}" if variables else ""
     with some_hosts(count) as hosts, ExitStack() as opened:
         opened.callback(runner.close)
         disks = [folder / f"disk-{machine}" for machine in range(count)]
@@ -202,7 +206,7 @@ def some_machines(count: int, folder: Path, *, timeout_s: float = 600.0, shares:
                 (folder / "runs").mkdir(exist_ok=True)
                 (disk / "runs").symlink_to(folder / "runs")
             if machine:
-                opened.enter_context(ssh_server(host, keys, own=runner.folder, disk=disk))
+                opened.enter_context(ssh_server(host, keys, own=runner.folder, settings=accepted, disk=disk))
                 trust(host, keys)
                 settings += [f"Host {host.address}", f"IdentityFile {keys}/user"]
                 settings += [f"UserKnownHostsFile {keys}/known_hosts", "GlobalKnownHostsFile none"]
