@@ -16,6 +16,8 @@ sockets, adding and the optimizer, for dense gradients: what the plainest one in
 Each worker sends for itself there, so of several on a host it sends more than paceline. Codecs, and what torch has of
 that kind for DDP, are measured where ``--rows`` names them: ``ddp,ddp_fp16,ddp_power,plain,int8,int4``.
 ``plain,loader,batches`` measures ``--batches-per-step``, with one batch for each worker.
+``tls,rows,ahead,async,arows`` compares a recommender's ``nn.EmbeddingBag`` with a ``paceline.EmbeddingBag`` on row
+servers, which always use TLS. A job has eight batches, so these have few rows, and all are in memory.
 *push/pull* sends so many bytes and takes as many back, by a link and by a bare socket (TCP for plain, TLS for tls) in
 turns.
 
@@ -59,6 +61,8 @@ from tests.hosts.namespaces import Host, missing, some_hosts
 _DDP, _APART, _LEAST = "ddp", "apart", "least"
 _STARTED = {_APART: "ceiling", "ddp_fp16": "ddp_fp16", "ddp_power": "ddp_power"}  # as rivals.py has it, else by kind
 _STARTED |= dict.fromkeys(("loader", "batches"), "elsewhere_loader")
+_STARTED |= {"rows": "elsewhere_rows", "arows": "elsewhere_rows", "ahead": "elsewhere_ahead"}
+_ENCRYPTED = ("tls", "rows", "ahead", "async", "arows")
 _CODECS = {name: Way(name, f"paceline sync, gradients as {name}", "elsewhere") for name in CODECS if name != "none"}
 WAYS = {
     _DDP: Way(_DDP, "DistributedDataParallel, gloo", "ddp"),
@@ -66,6 +70,10 @@ WAYS = {
     "tls": Way("tls", "paceline sync, TLS 1.3", "elsewhere"),
     "loader": Way("loader", "plain, with a wrapped loader", "elsewhere", loader=True),
     "batches": Way("batches", "the same, --batches-per-step", "elsewhere", loader=True, per_step=True),
+    "rows": Way("rows", "tls, table on row servers", "elsewhere"),
+    "ahead": Way("ahead", "the same, read a batch ahead", "elsewhere", loader=True),
+    "async": Way("async", "paceline async, TLS 1.3", "elsewhere", pace="async"),
+    "arows": Way("arows", "async, table on row servers", "elsewhere", pace="async"),
     "ddp_fp16": Way("ddp_fp16", "DDP, torch's fp16 hook", "ddp"),
     "ddp_power": Way("ddp_power", "DDP, torch's PowerSGD hook", "ddp"),
     **_CODECS,
@@ -125,8 +133,9 @@ class HostTeam(Team):
             "MASTER_ADDR": self._hosts[0].address,
             "MASTER_PORT": str(self._port),
             "PACELINE_RUN_DIR": str(self._directory / "runs"),
+            "PACELINE_PACE": self.way.pace,
         }
-        if self.way.name == "tls":
+        if self.way.name in _ENCRYPTED:
             environment[FILE_VARIABLE] = str(self._directory / "job.key")
         else:
             environment["PACELINE_INSECURE"] = "1"
@@ -284,7 +293,8 @@ def _lines(table: Table) -> list[str]:
             span = f"{row.x_ddp.min:.2f}..{row.x_ddp.max:.2f}"
             line += f"{row.x_ddp.median:8.2f}{row.x_ddp.lower_quartile:7.2f}{span:>14}"
         lines.append(f"{line}{row.wire.median:7.0%}{row.all.median:7.0%}")
-    return lines + beside(table.rows, "batches", ("plain", "loader"))
+    compared = {"batches": ("plain", "loader"), "rows": ("tls",), "ahead": ("tls",), "arows": ("async",)}
+    return lines + [line for way, others in compared.items() for line in beside(table.rows, way, others)]
 
 
 # --- the wire ---

@@ -140,6 +140,14 @@ class _Recommender(nn.Module):
         return score.squeeze(1)
 
 
+def on_row_servers(model: nn.Module) -> None:
+    """Replaces the table of a recommender by one without a size. Leaves other models as they are."""
+    import paceline
+
+    if isinstance(model, _Recommender):
+        model.add_module("items", paceline.EmbeddingBag(model.items.embedding_dim, mode="mean"))
+
+
 def _draw_bags(samples: int, generator: torch.Generator) -> Batch:
     lengths = torch.randint(_MEAN_BAG // 2, _MEAN_BAG * 3 // 2 + 1, (samples,), generator=generator)
     ids = torch.randint(_ITEMS, (int(lengths.sum()),), generator=generator)

@@ -21,7 +21,7 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader
 
-from benchmarks.jobs import Batch, Job, Steps, find_job, halves, make_step
+from benchmarks.jobs import Batch, Job, Steps, find_job, halves, make_step, on_row_servers
 from benchmarks.slices import die_with_the_benchmark, listen
 from paceline.layouts.spread import MICRO_BATCHES
 
@@ -50,6 +50,7 @@ class Way:
     small_pages: bool = False  # shared memory as the kernel gives it, so as to measure what huge pages bring
     loader: bool = False  # True if the batches come from a wrapped DataLoader
     per_step: bool = False  # True: --batches-per-step, with one batch for each worker; needs ``loader``
+    rows: bool = False  # True if a recommender's table is a ``paceline.EmbeddingBag``
 
     @property
     def together(self) -> bool:
@@ -106,6 +107,8 @@ WAYS = {
         Way("least", "sockets and nothing else", "least"),
         Way("elsewhere", "paceline sync, started by others", "elsewhere"),
         Way("elsewhere_loader", "the same, with a wrapped loader", "elsewhere", loader=True),
+        Way("elsewhere_rows", "started by others, table on row servers", "elsewhere", rows=True),
+        Way("elsewhere_ahead", "the same, with a wrapped loader", "elsewhere", rows=True, loader=True),
         Way("async_bare", "paceline async, no undo area", "paceline", pace="async", bare=True),
     )
 }
@@ -143,6 +146,8 @@ def main(way: Way, job: Job, rank: int, path: str) -> None:
 def _make(way: Way, job: Job) -> tuple[nn.Module, optim.Optimizer]:
     torch.manual_seed(0)
     model = job.model()
+    if way.rows:
+        on_row_servers(model)
     return model, job.optimizer(model, way.fused)
 
 
