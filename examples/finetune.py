@@ -5,7 +5,12 @@
 
 The model's own weights stay as they are. A small adapter (LoRA) is trained beside them, and saved in the folder
 `adapter`. Only the adapter's gradients travel between workers: 1.8 MB a step, where all weights would take 540 MB.
---all-weights trains those instead, to compare.
+--all-weights trains those instead, to compare. The held-out loss falls from 2.716 to 2.515 with the adapter, and to
+2.573 with all weights; the learning rates are not tuned. With --codec int4 a step sends 0.26 MB. Frozen weights are
+sent only if they differ between workers. Each worker needs 1.2 GB.
+
+Two workers end with the weights of one process also with accumulation, gradient checkpointing, clipping, tied weights,
+target_modules="all-linear", DoRA and modules_to_save.
 
 Without --text the model learns from Python's language reference, which comes with Python (PSF licence). The model is
 SmolLM2 of 135 million parameters (Apache 2.0); --model takes another one by its name on Hugging Face, or a folder.

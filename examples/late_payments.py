@@ -4,6 +4,7 @@
 
 Two payments in a hundred are late. The bank trains on the first nine months, and can make 1000 calls in the last three.
 It compares how many late payments it would find by both tables, and by its own with scikit-learn's logistic regression.
+The average precision is 0.135 with both tables, and 0.102 with the bank's alone.
 
 The data is made up: each customer has a hidden shortage of money, which changes slowly and makes late payments more
 likely. Every column of both owners shows it with the same noise. So the figures show how to measure what a second table

@@ -6,6 +6,7 @@
 The sentences say what functions of Python's standard library do, and the topics are its packages. A BERT of 22 million
 parameters learns from 500 sentences and sorts 500 others. --model takes another one by its name on
 Hugging Face. The baseline is logistic regression on the words.
+It sorts 81 % right, the baseline 72 %. The model is a download of 90 MB.
 
 The text comes with Python (PSF licence). The model is all-MiniLM-L6-v2 of Sentence Transformers (Apache 2.0).
 """
