@@ -16,9 +16,10 @@ from paceline.config_values import MAX_SERVERS, parse_adapt, parse_layout, parse
 from paceline.errors import UsageError
 from paceline.paces import MAX_WORKERS, MOST, Pace, Sync, is_number, parse_pace, require, within
 
-MAX_PROFILED = 20  # steps in a trace: unpacked, each has about 0.1 MB for each worker and layer of a transformer
-MAX_BATCHES_PER_STEP = 1024  # each has a gradient in shared memory
-MAX_COMPENSATION = 1e38  # a larger factor does not fit into float32
+# Most steps that --profile records; a transformer's unpacked trace has 0.1 MB per step, worker and layer
+MAX_PROFILED = 20
+MAX_BATCHES_PER_STEP = 1024  # limit of --batches-per-step; each batch needs a gradient in shared memory
+MAX_COMPENSATION = 1e38  # limit of --compensate; a larger factor does not fit into float32
 
 ASSIGNMENTS = ("round_robin", "hash", "random", "block", "lease")
 DATA = ("shared", "own", "served")
@@ -26,11 +27,11 @@ CHECKS = ("warn", "error", "off")
 ENGINES = ("local", "ray", "ssh", "torchrun")
 STANDBY = ("auto", "none")
 COMPENSATION = 0.04  # default strength of the correction of stale gradients (lambda of Zheng et al. 2017)
-TRACKERS = ("tensorboard", "wandb", "mlflow", "trackio")  # the names of their packages
+TRACKERS = ("tensorboard", "wandb", "mlflow", "trackio")  # experiment trackers, by their Python package names
 CODECS = ("none", "bf16", "int8", "int4", "int2")  # ways to compress gradients, with error feedback
 NEVER = "never"  # value of ``checkpoint_every`` that turns off automatic checkpoints
 OLD_NAMES = {"runs": "run_dir"}  # old names of a Job's fields, which scripts and config files may have
-OLD_OPTION = "servers_apart"  # accepted but not documented: users write server_hosts="own"
+OLD_OPTION = "servers_apart"  # former option, still accepted; users now write server_hosts="own"
 
 
 def renamed(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -42,7 +43,8 @@ def renamed(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def check_names(caller: str, options: Mapping[str, Any], known: set[str], fixes: Mapping[str, str]) -> None:
-    """Raises UsageError for an option that is not ``known``. ``fixes``: option -> what to write instead."""
+    """Raises UsageError for an option that is not in ``known``. ``fixes`` maps such an option to the advice that the
+    error gives."""
     for name in sorted(options.keys() - known):
         close = difflib.get_close_matches(name, known, n=1)
         raise UsageError(
@@ -70,19 +72,19 @@ class Job:
     """All settings of a run. Command line options have the same names, and docs/cli.md explains them. In addition:
 
     - ``name``: part of the run directory's name
-    - ``max_workers``, ``max_servers``: if None, ``places`` and ``server_places`` have the limits
+    - ``max_workers``, ``max_servers``: if None, the properties ``places`` and ``server_places`` give the defaults
     - ``assign``: if None, becomes ``lease`` for paces bounded and async, else ``round_robin``
     - ``engine``: ``ssh`` with ``hosts``; ``torchrun`` if torchrun has started the script
     - ``server_hosts``: with Ray, 0 means one machine per server, or fewer if the cluster has fewer.
       ``"own:N"`` sets ``servers_apart``, and ``server_hosts`` to N
     - ``staleness_damping``: divides the learning rate by max(1, staleness) (Zhang et al. 2016)
     - ``compensate``: strength of the correction of stale dense gradients (lambda of Zheng et al. 2017)
-    - ``adapt``: which numbers may change during the run, and their highest values: ``workers:8,pace``
-    - ``split_batches``: divides the script's own batches among the workers, so steps are those of one process
+    - ``adapt``: which settings may change during the run, and their upper limits: ``workers:8,pace``
+    - ``split_batches``: divides the script's own batches among the workers, so steps equal those of one process
     - ``batches_per_step``: with ``audit``, None becomes ``workers``. If it is set, ``threads`` becomes 1 in place of
       None, since kernels round differently with another number of threads
-    - ``slow``: which workers to hold back, and how much: ``1:3x`` makes worker 1 three times slower
-    - ``clip``: limits the norm of the averaged gradient at sync and quorum, else of each gradient
+    - ``slow``: which workers to slow down on purpose: ``1:3x`` makes worker 1 three times slower
+    - ``clip``: limits the norm of the averaged gradient at paces sync and quorum, else of each gradient
     - ``steps``: the same value means the same number of samples at every pace
     - ``checkpoint_every``: if None, paceline chooses the times (``engine/checkpoint/save_times.py``)
     - ``keep``: if None, two checkpoints stay during the run, and none when it is done
@@ -214,7 +216,8 @@ class Job:
 
     @property
     def slowed(self) -> dict[int, float]:
-        """The workers that are held back -> how many times slower they are. Raises UsageError."""
+        """The workers that ``--slow`` slows down on purpose: maps each rank to its slowdown factor. Raises
+        UsageError."""
         try:
             texts = [one.strip().removesuffix("x") for one in (self.slow or "").split(",") if one.strip()]
             found = {int(worker): float(times) for worker, _, times in (one.partition(":") for one in texts)}
@@ -226,7 +229,8 @@ class Job:
 
     @property
     def adapts(self) -> dict[str, int]:
-        """Maps workers, servers or pace to the highest number that ``adapt`` allows, 0 if it names none."""
+        """Maps each setting that may change during the run ("workers", "servers", "pace") to its upper limit; 0 if
+        ``--adapt`` gives no limit."""
         return parse_adapt(self.adapt or "")
 
     @property
@@ -244,7 +248,7 @@ class Job:
 
     @property
     def stages(self) -> int:
-        """The number of pipeline stages, each a process, that compute one worker's layers."""
+        """The number of pipeline stages over which each worker's model is split. Each stage is a process."""
         return parse_layout(self.layout)[0]
 
     @property
@@ -304,7 +308,7 @@ class Job:
         return self.max_servers if self.max_servers is not None else min(2 * self.servers, MAX_SERVERS)
 
     def servers_on(self, host: int) -> range:
-        """Returns the numbers of the parameter servers on a host. Host 0 is the coordinator's."""
+        """Returns the indices of the parameter servers on a host. Host 0 is the machine that coordinates the run."""
         return range(host, self.servers, self.server_hosts)
 
     @property
@@ -317,19 +321,22 @@ class Job:
 
     @property
     def parties(self) -> dict[str, str]:
-        """Name of each table with its own process -> key file of its owner; "" if the launcher starts the process."""
+        """Maps each data table that a separate process reads (vertical federated learning) to its owner's key file. The
+        key file is "" if this run starts the process itself (``--apart``)."""
         apart = dict.fromkeys((name.strip() for name in (self.apart or "").split(",") if name.strip()), "")
         return apart | dict(self.other_owners)
 
     @property
     def other_owners(self) -> list[tuple[str, str]]:
-        """The tables of other owners, each with its key file; "?" if the user named no key file."""
+        """The (table name, key file) of each other data owner in ``--party``. The key file is "?" if the user named
+        none."""
         pairs = (one.partition("=") for one in (self.party or "").split(",") if one.strip())
         return [(name.strip(), key.strip() or "?") for name, _, key in pairs]
 
     @property
     def parties_here(self) -> int:
-        """The number of tables for which the launcher starts a process. They come first in ``parties``."""
+        """The number of data tables (``--apart``) that are each read by a separate process on this machine. They come
+        first in ``parties``."""
         return sum(not key for key in self.parties.values())
 
 

@@ -12,7 +12,8 @@ if TYPE_CHECKING:
 
 
 def check_conflicts(job: Job) -> None:
-    """Raises UsageError if two settings do not work together. The job has its defaults, and each value is allowed."""
+    """Raises UsageError if two settings do not work together. Call it after defaults are filled in and each single
+    value has been checked."""
     _check_pace(job)
     _check_data(job)
     _check_servers(job)
@@ -178,7 +179,8 @@ def _check_speeds(job: Job) -> None:
 
 
 def _check_split_batches(job: Job) -> None:
-    """Only at sync does a step use the pieces of all workers, so that it is the step of one process."""
+    """Raises UsageError if ``--split-batches`` conflicts with another setting. It needs ``--pace sync``: only there
+    does each step use every worker's slice of the batch, and so equal a step of single-process training."""
     for option, is_set, instead in (
         ("pace", not isinstance(job.pace, Sync), "sync"),
         ("data", job.data != "shared", "shared"),

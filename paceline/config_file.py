@@ -25,16 +25,19 @@ _QUOTES = "\"'"
 
 
 def dump(job: Job, script: str | None, args: tuple[str, ...]) -> str:
-    """Returns the text of config.toml, without settings that are None. ``script``: None for a run of ``launch``."""
+    """Returns the text of config.toml, without settings that are None. ``script`` is None if the run trains a function
+    (``paceline.launch``) instead of a script."""
     values: dict[str, object] = {"script": script, "args": args if script is not None else None}
     values |= {key: getattr(job, key) for key in JOB_KEYS}
     return "".join(f"{key} = {_toml(key, value)}\n" for key, value in values.items() if value is not None)
 
 
 def load(path: Path) -> dict[str, object]:
-    """Returns the settings in the file, with the types of the fields of ``Job``. The file may have a table ``[run]``.
+    """Returns the settings in a TOML file, converted to the types of ``Job``'s fields. The settings may be inside a
+    TOML table such as ``[run]``.
 
-    Raises UsageError, ConfigError. ``Job`` checks ranges later, together with flags and variables.
+    Raises UsageError, ConfigError. ``Job`` checks the values' ranges later, after they are merged with command-line
+    flags and environment variables.
     """
     try:
         data = path.read_bytes()
@@ -48,7 +51,7 @@ def load(path: Path) -> dict[str, object]:
         raw = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise _not_toml(path, text, str(error)) from None
-    except (RecursionError, ValueError) as error:  # of the parser: deep lists, or a number with thousands of digits
+    except (RecursionError, ValueError) as error:  # tomllib raises these for deeply nested lists or huge numbers
         why = "lists are nested too deeply" if isinstance(error, RecursionError) else "a number has too many digits"
         raise ConfigError(f"{path} cannot be read: {why}", fix="keep only the options of paceline run") from None
     values: dict[str, object] = {}
@@ -79,12 +82,13 @@ def _decoded(path: Path, data: bytes) -> str:
 
 
 def _not_toml(path: Path, text: str, said: str) -> ConfigError:
-    """Returns an error with a guess at the intended line. ``said``: the message of tomllib."""
+    """Returns the error for a TOML syntax error, with a suggested correction of the line. ``said`` is tomllib's error
+    message."""
     place = re.search(r" \(at line (\d+), column \d+\)$", said)
     number = int(place[1]) if place else len(text.splitlines())
     line = text.splitlines()[number - 1].strip() if text.strip() else ""
     key, _, value = (part.strip() for part in line.replace(":", "=", "=" not in line).partition("="))
-    if not value or _is_toml(line):  # valid line, so the key is there twice: suggest to comment it out
+    if not value or _is_toml(line):  # a line that is valid alone repeats a key: suggest commenting it out
         fix = f"# {line}"
     else:
         fix = f"{key} = {value}" if _is_toml(f"{key} = {value}") else f"{key} = '{value.strip(_QUOTES)}'"

@@ -12,9 +12,10 @@ _TIMES_S = {"s": 1, "m": 60, "h": 3600}
 
 
 def parse_layout(text: str) -> tuple[int, int]:
-    """Returns the number of pipeline stages of each worker, and of micro-batches: ``"pipeline:2:8"`` -> (2, 8).
+    """Parses ``--layout`` into (pipeline stages per worker, micro-batches): ``"pipeline:2:8"`` -> (2, 8).
 
-    ``"none"`` -> (1, 1). ``"pipeline:2"`` -> (2, 0): paceline chooses at the first batch. Raises UsageError.
+    ``"none"`` -> (1, 1). ``"pipeline:2"`` -> (2, 0), where 0 means that paceline chooses the number of micro-batches
+    when it sees the first batch. Raises UsageError.
     """
     word, *numbers = str(text).strip().lower().split(":")
     if word == "none" and not numbers:
@@ -44,8 +45,10 @@ def parse_server_hosts(text: str) -> int:
 
 
 def parse_adapt(text: str) -> dict[str, int]:
-    """Parses the numbers that may change during a run: ``"workers:8,pace"`` -> {"workers": 8, "pace": 0}. Raises
-    UsageError."""
+    """Parses ``--adapt``: the settings that may change during a run, each with its upper limit or 0 for none.
+
+    ``"workers:8,pace"`` -> {"workers": 8, "pace": 0}. Raises UsageError.
+    """
     found = dict[str, int]()
     for one in filter(None, map(str.strip, text.split(","))):
         name, colon, most = one.partition(":")

@@ -19,7 +19,10 @@ from collections.abc import Mapping
 
 
 class PacelineError(Exception):
-    """``what``: the wrong value and the allowed ones. ``why``: the reason. ``fix``: text that users can paste.
+    """Base class of paceline's errors.
+
+    ``what``: what went wrong, such as the invalid value and the allowed ones. ``why``: the reason. ``fix``: text that
+    users can paste.
 
     Instead of ``fix``, pass ``options`` with values that work, or ``meant``: a mistyped word and the likely correct
     one. The command line then prints the corrected command.

@@ -1,4 +1,4 @@
-"""Defines the records of a run, which the launcher writes to files and shows on the command line.
+"""Defines the events and metrics ("records") of a run, which the launcher writes to files and shows in the terminal.
 
 Files have one record per line, as JSON. docs/cli.md explains the keys.
 """
@@ -16,7 +16,8 @@ T = TypeVar("T")
 
 
 class Process(msgspec.Struct, frozen=True):
-    """``role`` is "front" (the launcher), "worker" or "server". A process that replaces another has the same rank."""
+    """One process of a run. ``role`` is "front" (the launcher), "worker" or "server". A process that replaces a dead
+    one takes over its rank."""
 
     role: str
     rank: int
@@ -57,8 +58,8 @@ class Wrapped(msgspec.Struct, frozen=True, tag="wrapped"):
     parameters: int
     size_bytes: int
     optimizer: str
-    groups: str = ""  # backend that averages gradients between GPUs, such as nccl; "" if in shared memory
-    reason: str = ""  # why not by NCCL, such as "no NCCL: 1 GPU for 2 workers"; "" on CPUs
+    groups: str = ""  # backend that averages gradients between GPUs, such as nccl; "" if shared memory is used
+    reason: str = ""  # why NCCL is not used, such as "no NCCL: 1 GPU for 2 workers"; "" on CPUs
 
 
 class Epoch(msgspec.Struct, frozen=True, tag="epoch", omit_defaults=True):
@@ -74,10 +75,11 @@ class Epoch(msgspec.Struct, frozen=True, tag="epoch", omit_defaults=True):
 
 
 class Metric(msgspec.Struct, frozen=True, tag="metric"):
-    """One line of metrics.jsonl: one step of all workers.
+    """One line of metrics.jsonl: the metrics of one training step, over all workers.
 
-    At paces bounded and async, a line covers as many gradients as there are workers; at local, ``every`` steps. Values
-    that are logged after an epoch have their own line, with the epoch's last step, no samples and no durations.
+    With ``--pace bounded`` or ``async``, a line covers as many gradients as there are workers. With ``--pace local:H``,
+    it covers H steps. Values that the script logs after an epoch get a line of their own, which has the number of the
+    epoch's last step, no samples and no durations.
     """
 
     step: int
@@ -138,10 +140,10 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True, tag="summary"):
     dropped: int = 0
     values: dict[str, float | None] = {}
     cpu_s: float | None = None
-    cpu_s_per_1000: float | None = None  # for 1,000 samples
+    cpu_s_per_1000: float | None = None  # CPU seconds per 1,000 samples
     energy_j: float | None = None
     energy_j_per_1000: float | None = None
-    energy_from: str = ""  # what was measured, such as "2 processors", or why the energy is unknown
+    energy_from: str = ""  # source of the energy reading, such as "2 processors", or why the energy is unknown
     slow_worker: str = ""
 
 

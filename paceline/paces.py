@@ -10,10 +10,11 @@ from typing import Any, ClassVar, TypeGuard
 
 from paceline.errors import UsageError
 
-MAX_WORKERS = 256  # the shared memory in which processes report their states has room for no more
+MAX_WORKERS = 256  # limited by the size of the shared-memory table that holds each process's state
 MOST = 2**53  # the largest value of any option that is a whole number
-_NUMBERS = ("quorum", "staleness", "every")  # parameters of paces, such as ``quorum:2``; they are not options
-OUTERS = {"average": (1.0, 0.0), "nesterov": (0.7, 0.9)}  # outer learning rate and momentum; "nesterov" is DiLoCo
+_NUMBERS = ("quorum", "staleness", "every")  # numbers inside --pace, such as 2 in quorum:2; not options of their own
+# (learning rate, momentum) of the outer optimizer of local SGD, by name; "nesterov" is DiLoCo's setting
+OUTERS = {"average": (1.0, 0.0), "nesterov": (0.7, 0.9)}
 
 
 def is_number(value: object) -> TypeGuard[float]:
@@ -34,8 +35,10 @@ def within(name: str, value: Any, low: int, high: int) -> None:
 
 
 class Pace:
-    """A synchronization mode. Other files use only these properties. To add a mode, add a subclass and change
-    ``_pace``."""
+    """Base class of the synchronization modes. Other modules ask its properties how a mode behaves.
+
+    To add a mode, add a subclass and make the function ``_pace`` parse it.
+    """
 
     averages_gradients: ClassVar = False  # True if each step averages the gradients of all workers
     averages_parameters: ClassVar = False  # True if workers take several steps alone, then average their parameters
@@ -43,7 +46,8 @@ class Pace:
 
     @property
     def meets_in_rounds(self) -> bool:
-        """True if workers wait for each other at each exchange. If False, they append their gradients to a log."""
+        """True if all workers wait for each other whenever they average gradients or parameters. If False, workers
+        append their gradients to a shared log, whose entries are applied in order."""
         return self.averages_gradients or self.averages_parameters
 
     def waits_for_all(self, workers: int) -> bool:
@@ -62,7 +66,8 @@ class Pace:
 
     @property
     def local_steps(self) -> int:
-        """The number of optimizer steps that a worker takes between two exchanges with other workers."""
+        """The number of optimizer steps that a worker takes on its own before it synchronizes with the other
+        workers."""
         return 1
 
     @property

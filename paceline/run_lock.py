@@ -1,7 +1,8 @@
 """Lets only one process at a time train in a run's directory: the one that has locked the file ``lock`` there.
 
-The kernel releases the lock when that process ends, however it ends. File servers pass locks on to other machines. Some
-have no locks; then the file tells which process trains, and only processes of the same machine are found.
+The kernel releases the lock when that process ends, however it ends. Network file systems share the lock between
+machines. On a file system without locks, the process ID in the file is checked instead, which detects only processes on
+the same machine.
 """
 
 from __future__ import annotations
@@ -17,14 +18,15 @@ import msgspec
 from paceline.errors import UsageError
 
 NAME = "lock"
-HANDS = "hands"  # with ``--hosts``: has a folder for this machine's hand, which locks that folder
-ORDER = "order.json"  # file in a hand's folder, until the hand has seen the run end
-COORDINATOR = "coordinator"  # file in a hand's folder, with the name of the coordinator's machine
+HANDS = "hands"  # with --hosts: subdirectory with a folder for each machine's agent process, which locks its folder
+ORDER = "order.json"  # with --hosts: the start arguments of a machine's agent process; deleted when the run ends
+COORDINATOR = "coordinator"  # with --hosts: file that names the machine that now coordinates the run
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock of 64-bit Linux: type, whence, start, length, pid
 
 
 class _Owner(msgspec.Struct, frozen=True):
-    """The process that has locked a directory. ``began_s``: its start, which tells it from a later one with its ID."""
+    """The process that has locked a directory. ``began_s`` is its start time, which distinguishes it from a later
+    process with the same PID."""
 
     pid: int
     host: str
@@ -49,7 +51,7 @@ def locked(directory: Path) -> Iterator[None]:
             pass  # a file system without locks
         owner = _Owner(os.getpid(), os.uname().nodename, _began_s(os.getpid()))
         try:
-            with suppress(OSError):  # a full disk
+            with suppress(OSError):  # the disk may be full; the lock works without the owner's PID in the file
                 os.ftruncate(file, 0)
                 os.pwrite(file, msgspec.json.encode(owner), 0)
             yield
@@ -82,7 +84,10 @@ def hand_folder(directory: Path, machine: int) -> Path:
 
 
 def hand_folders(directory: Path) -> list[Path]:
-    """Returns the folders of hands in a run's directory: several if machines share it, none without ``--hosts``."""
+    """Returns the folders of the agent processes ("hands") that start each machine's workers under ``--hosts``.
+
+    There are several if machines share the run's directory, and none without ``--hosts``.
+    """
     return sorted(directory.glob(f"{HANDS}/*/"))
 
 
@@ -104,7 +109,7 @@ def _owner(directory: Path) -> _Owner | None:
 
 def _began_s(pid: int) -> float:
     """Returns when a process was started, in seconds since 1970; 0 if it has ended."""
-    import psutil  # imported late, as it takes a while
+    import psutil  # imported here, because the import is slow
 
     try:
         return float(psutil.Process(pid).create_time())

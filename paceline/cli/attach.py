@@ -1,4 +1,5 @@
-"""``paceline attach`` and ``paceline stop``: show or stop a run, from another terminal or another of its machines."""
+"""``paceline attach`` and ``paceline stop``: show the progress of a run, or stop it. Both work from another terminal,
+and from any machine that takes part in the run."""
 
 from __future__ import annotations
 
@@ -21,11 +22,11 @@ from paceline.events import Summary
 from paceline.report.run_directories import RunFiles, find_run, goes_on, list_runs, read_run
 
 _LOOK_S = 0.05
-_START_S = 30.0  # time limit for a hand to start
+_START_S = 30.0  # seconds to wait for the agent process that starts this machine's workers to come up
 
 
 def attach_run(arguments: Sequence[str], flags: Flags) -> int:
-    """Returns the run's exit code, or 0 after Ctrl-C."""
+    """Runs ``paceline attach``: shows a run's progress until it ends. Returns its exit code, or 0 after Ctrl-C."""
     run = _chosen(arguments, flags)
     directory = run.directory
     if not goes_on(directory) and not _join_again(run):
@@ -61,7 +62,7 @@ def stop_run(arguments: Sequence[str], flags: Flags) -> int:
 
 
 def _chosen(arguments: Sequence[str], flags: Flags) -> RunFiles:
-    """Returns the run that the user names, else the newest that goes on, else the newest."""
+    """Returns the run that the user names, else the newest run that is still active, else the newest run."""
     folder = run_folder(flags)
     going = [] if arguments else [run for run in list_runs(folder) if goes_on(run.directory)]
     return going[-1] if going else find_run(folder, next(iter(arguments), None))
@@ -83,7 +84,8 @@ def _last_lines(directory: Path, summary: Summary) -> list[str]:
 
 
 def _join_again(run: RunFiles) -> bool:
-    """Starts this machine's hand, if an earlier one has not seen the run end. Raises HostError."""
+    """Makes this machine rejoin an unfinished ``--hosts`` run, by restarting the agent process that starts its workers.
+    Returns False if there is nothing to rejoin. Raises HostError if the agent does not start."""
     from paceline.hosts.starters.coordinator_address import start_process
     from paceline.hosts.starters.hand import MODULE
     from paceline.hosts.starters.hand_orders import saved_order

@@ -1,7 +1,8 @@
-"""``--workers auto`` and ``--pace auto``: measures a script before its first run, and keeps what was chosen.
+"""``--workers auto`` and ``--pace auto``: benchmarks a script before its first run, and caches the chosen options.
 
-The choice is kept in ``runs/plans/`` by script, arguments and machine. It stays until the user deletes the file. The
-number of workers may then change during a run (``--adapt``). That is not kept, as other programs may be the reason.
+The choice is saved in ``runs/plans/`` for each script, arguments and machine, until the user deletes the file.
+``--adapt`` may still change the number of workers during a run. Such a change is not saved, because it may be due to
+other programs' load.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ from paceline.errors import ConfigError, HostError, UsageError
 
 
 class SavedChoice(msgspec.Struct):
-    """What was chosen for ``asked``: the script, its arguments, the machine and the options that the user has set."""
+    """The cached options that ``--workers auto`` or ``--pace auto`` chose. ``asked`` is the cache key: the script, its
+    arguments, the machine and the options that the user has set."""
 
     asked: list[str]
     options: dict[str, str]
@@ -37,8 +39,8 @@ class SavedChoice(msgspec.Struct):
 
 
 def settled(arguments: Sequence[str], flags: Flags, engine: Engine) -> Flags:
-    """Returns the flags with a number of workers and a pace instead of ``auto``. Measures the script if there is no
-    choice for it yet, and prints what was chosen and why. Raises PacelineError."""
+    """Returns the flags with ``auto`` replaced by a number of workers or a synchronization mode. Benchmarks the script
+    unless a choice is cached, and prints the choice and its reason. Raises PacelineError."""
     wanted, show = automatic(flags, os.environ), show_flags(flags, os.environ)
     usual = {"workers": "2", "pace": "sync"}
     flags = {**flags, **{name: usual[name] for name in wanted}}
@@ -57,13 +59,13 @@ def settled(arguments: Sequence[str], flags: Flags, engine: Engine) -> Flags:
         if not show.quiet:
             ours.print(line, soft_wrap=True)
 
-    # Later, only numbers up to the measured one are tried.
+    # With --workers auto, the number of workers may change during the run, but never exceeds the benchmark's choice.
     adapts = "workers" in wanted and settings.sources["adapt"] == "default" and job.places > job.workers
     adapts = adapts and not count_gpus()
     if wanted == ["pace"] and (job.workers == 1 or job.batches_per_step):  # sync is the only choice
         return flags
     fixed = [f"{name} {'auto' if name in wanted else getattr(job, name)}" for name in usual]
-    if job.batches_per_step:  # a choice made without it may have other threads or another pace
+    if job.batches_per_step:  # part of the cache key, as it restricts the threads and the synchronization mode
         fixed += [f"{name} {getattr(job, name)}" for name in ("batches_per_step", "threads", "audit")]
     asked = [str(file_of(program)), *program.args, os.uname().nodename, machine(), *fixed]
     path = job.run_dir / "plans" / f"{program.name}-{sha256(msgspec.json.encode(asked)).hexdigest()[:8]}.json"
@@ -71,13 +73,14 @@ def settled(arguments: Sequence[str], flags: Flags, engine: Engine) -> Flags:
     if kept is None and not show.dry_run:
         try:
             _, best, why = plan(job, program, engine, say, wanted)
-        except (ConfigError, HostError) as error:  # the run itself may still work
+        # Only the benchmark failed; training with the defaults may still work
+        except (ConfigError, HostError) as error:
             best, why = None, error.what
         if best is not None:
             taken = {name: str(value) for name, value in options_of(best, settings).items() if value is not None}
             options = {name: taken.get(name, usual.get(name, "")) for name in (*wanted, *taken.keys() & {"threads"})}
             kept = SavedChoice(asked, options, why, datetime.now().astimezone().isoformat(timespec="seconds"))
-            with suppress(OSError):  # the run itself tells that it cannot write there
+            with suppress(OSError):  # if the folder is not writable, the training run reports that later
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(msgspec.json.encode(kept))
     else:

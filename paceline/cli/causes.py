@@ -1,4 +1,4 @@
-"""Explains figures of a run that look like wasted time, with the option that helps."""
+"""Explains why a run's workers waited a lot or were slow, and suggests an option that helps."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ from paceline.cli.figures import plural
 from paceline.config import Job
 from paceline.events import Summary
 
-MUCH = 0.2  # fraction of the workers' time, from which waiting is explained
-SHORT_STEP_S = 0.01  # in shorter steps, most of the waiting comes from meeting the others
+MUCH = 0.2  # if workers wait at least this fraction of their time, the user gets an explanation
+SHORT_STEP_S = 0.01  # in steps shorter than this (seconds), waiting is mostly synchronization overhead
 
 
 def why_waited(job: Job, summary: Summary, cores: int, *, has_lost: bool = False) -> str:
     """Returns why workers waited for each other, and what to change; "" if they hardly waited, or the reason is
-    unknown. ``cores``: of this machine. ``has_lost``: a worker was lost, so the others may have waited for it."""
+    unknown. ``cores``: the number of this machine's cores. ``has_lost``: True if a worker was lost, so the others may
+    have waited for it."""
     is_much = summary.waiting >= MUCH or summary.slow_worker
     if not is_much or not summary.steps or job.workers == 1:
         return ""

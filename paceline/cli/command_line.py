@@ -31,8 +31,8 @@ ALIASES = {  # option of torchrun, accelerate or mpirun -> paceline's option
 }
 # Commands whose first argument is a script or the name of a demo. All later arguments belong to the script.
 _HAVE_SCRIPT = ("run", "demo", "plan", "lr-find", "compare", "export slurm", "export k8s", "export flower")
-# Options of paceline that users may also write after the script. Hardly any script has options with these names, except
-# --workers for its DataLoader.
+# Options of paceline that users may also write after the script's name. This is safe because scripts rarely define
+# options with these names; the exception is --workers, which some scripts use for their DataLoader.
 AFTER_SCRIPT = {
     *("--workers", "--min-workers", "--max-workers", "--servers", "--max-servers", "--servers-apart", "--server-hosts"),
     *("--hosts", "--pace", "--assign", "--staleness-damping", "--hang-timeout", "--return-timeout"),
@@ -124,7 +124,7 @@ def command_of(tokens: Sequence[str]) -> str:
 
 
 def grouped(tokens: Iterable[str], valued: Collection[str] = VALUED) -> Iterator[list[str]]:
-    """Yields each word of a command line as a list. The list of an option in ``valued`` also has the option's value."""
+    """Splits a command line into groups: ``[option, value]`` for an option in ``valued``, else ``[word]``."""
     rest = iter(tokens)
     for token in rest:
         yield [token, *islice(rest, int(token in valued))]
@@ -180,8 +180,8 @@ def misspelt(program: Script) -> tuple[str, str] | None:
 
 
 def _take(script: list[str], known: set[str]) -> tuple[list[str], list[str]]:
-    """Returns the options in ``known``, and the script's other arguments. Options that the script also defines are the
-    script's."""
+    """Splits a script's command line into (paceline's options, everything else). An option is paceline's if it is in
+    ``known`` and the script's source does not define it too."""
     end = script.index("--") if "--" in script else len(script)
     ours = {token.partition("=")[0] for token in script[:end]} & known
     if ours:
@@ -223,8 +223,8 @@ def _unknown_option(word: str, known: Collection[str], tokens: Sequence[str], he
 
 
 def _behind_script(tokens: Sequence[str], known: Collection[str]) -> tuple[Script | None, str]:
-    """Returns the script that follows options which paceline does not know, and the command line with these options
-    behind the script. None if no script follows."""
+    """Corrects a command line that has the script's options before the script. Returns the script, and the command line
+    with all options that are not in ``known`` moved behind it; (None, "") if there is no script."""
     command = command_of(tokens).split()
     place = next((at for at, token in enumerate(tokens) if token.endswith(".py") or token == MODULE), None)
     if place is None or " ".join(command) not in _HAVE_SCRIPT:

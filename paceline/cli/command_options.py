@@ -1,4 +1,4 @@
-"""Describes the options and arguments that several commands have, or that only one has, for ``commands.py``."""
+"""Defines the help texts of the options and arguments from which ``commands.py`` builds each command."""
 
 from __future__ import annotations
 

@@ -397,7 +397,7 @@ Examples:
 }
 
 
-# The commands in ``paceline --help``: first those that everybody needs
+# The sections of ``paceline --help``, each with its commands. The most used commands come first.
 GROUPS = {
     "Commands": ("run", "resume", "runs", "plan", "demo"),
     "Tune a training": ("lr-find", "compare", "scale", "simulate"),
@@ -409,7 +409,8 @@ GROUPS = {
 
 
 def subcommands(name: str) -> list[str]:
-    """Returns ``["list", "show"]`` for ``runs``, and all commands of one word for ""."""
+    """Returns the subcommands of a command, such as ``list`` and ``show`` for ``runs``. For "", returns the top-level
+    commands."""
     parts = [command.rpartition(" ") for command in COMMANDS if command]
     return [last for before, _, last in parts if before == name]
 

@@ -1,4 +1,4 @@
-"""``paceline compare`` trains a script in several ways; ``paceline runs compare`` compares runs that exist."""
+"""``paceline compare`` trains a script in several configurations; ``paceline runs compare`` compares existing runs."""
 
 from __future__ import annotations
 
@@ -62,8 +62,11 @@ def run_compare(arguments: Sequence[str], flags: Flags, engine: Engine = run_her
 def _train(
     jobs: Sequence[Job], program: Script, show: ShowFlags, engine: Engine
 ) -> tuple[list[Path], Path | None, PacelineError | None]:
-    """Trains one job after another until one fails. Returns the directories of the runs that are done, that of the one
-    that has failed, and its error. If training diverges, the next job begins."""
+    """Trains the jobs in order, and stops at the first failure. A run that diverges is skipped, and is no failure.
+
+    Returns the directories of the finished runs, the directory of the failed run, and its error. The last two are None
+    if no run failed.
+    """
     done = list[Path]()
     for number, job in enumerate(jobs, 1):
         console = console_for(job, show)
@@ -106,8 +109,11 @@ def compare_runs(arguments: Sequence[str], flags: Flags) -> int:
 
 
 def planned(arguments: Sequence[str], flags: Flags) -> tuple[list[Job], Script]:
-    """Returns a job for each seed, pace and number of workers. All ways come once before the next seed, so that a
-    comparison that is stopped has as many runs of each. Raises UsageError, ConfigError."""
+    """Returns a job for each combination of seed, synchronization mode and number of workers, and the script.
+
+    The seed changes slowest, so an interrupted comparison has about equally many runs of each configuration. Raises
+    UsageError, ConfigError.
+    """
     common = {name: value for name, value in flags.items() if name not in ("pace", "workers", "seeds")}
     settings = resolve(common, os.environ)
     program = chosen(arguments, settings)
@@ -134,7 +140,7 @@ def planned(arguments: Sequence[str], flags: Flags) -> tuple[list[Job], Script]:
 
 
 def listed(option: str, text: str) -> list[Any]:
-    """Converts ``"1,2,4"`` to the option's values. Raises UsageError."""
+    """Parses a comma-separated list of values for an option, such as ``"1,2,4"``. Raises UsageError."""
     parts = [*dict.fromkeys(part.strip() for part in text.split(","))]
     values = []
     for part in parts:
@@ -147,14 +153,16 @@ def listed(option: str, text: str) -> list[Any]:
 
 
 def _keep_list(error: UsageError, option: str, wrong: object, values: Sequence[object]) -> None:
-    """Makes the corrected command replace only the wrong value in a list of values."""
+    """Changes the fix that ``error`` suggests for a list such as ``--workers 0,2,4``, so that the fix replaces only the
+    ``wrong`` value and keeps the others."""
     if option in error.options:
         right = (str(error.options[option] if value == wrong else value) for value in values)
         error.options[option] = ",".join(dict.fromkeys(right))
 
 
 def show_comparison(runs: Sequence[RunFiles], *, is_json: bool, keys: Mapping[str, object] | None = None) -> None:
-    """Prints a table of the runs, draws them, and says which way is best. ``keys``: more keys for the JSON object."""
+    """Prints a table of the runs, plots their losses, and names the best configuration. ``keys``: extra entries for the
+    output of ``--json``."""
     from paceline.report.comparison import advice, compare, notes  # imports numpy, which takes time
     from paceline.report.plots import comparison_plot
 

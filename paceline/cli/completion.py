@@ -9,7 +9,7 @@ from paceline.cli.commands import COMMANDS, subcommands
 from paceline.cli.options import Flags, descriptions, flag_and_value
 from paceline.errors import UsageError
 
-# Where no word of a list fits, `-o default` completes the names of files, such as scripts and run directories.
+# The completion script for bash. If no command or option matches, `-o default` completes file names instead.
 _BASH = """\
 _paceline() {{
     local word=${{COMP_WORDS[COMP_CWORD]}} options= commands=

@@ -31,7 +31,7 @@ AWAY_S = 1.0  # the progress line stays hidden this long after a script's tqdm b
 BAR_CELLS = 20
 MOST_VALUES = 3  # number of values from ``run.log`` that are shown beside the loss
 ERASE = "\r\x1b[2K\x1b[0m"  # go to the start of the line, erase it, reset colours
-# Kinds of events that are not printed: normal ones, and those that the first lines or the final error report
+# Kinds of events that are not printed: they are routine, or the run's header or final error already reports them.
 SILENT = {"join", "leave", "resume", "failed", "died", "compared"}
 LOUD = {"warning"}  # kinds of events that are printed even with --quiet
 
@@ -61,7 +61,8 @@ class Console:
         self._open = ""  # the last line of the script's output, while it has no newline
         self._printed_s = 0.0  # time of the script's last output
         self._stale = False  # True if the progress line lacks the newest steps
-        self._raised = list[str]()  # exceptions of workers that may be replaced, not printed yet
+        # Messages of workers' exceptions, held back until it is known whether the run continues
+        self._raised = list[str]()
         self.summary: Summary | None = None
         self.directory: str | None = None
         self.has_lost = False  # True if a process died during the run
@@ -79,7 +80,7 @@ class Console:
             case Epoch():
                 self.progress.epoch_begins(record)
             case Started():
-                self.progress = RunProgress(self._job)  # counts from zero: the run may have restarted
+                self.progress = RunProgress(self._job)  # resets the progress, because the run may have restarted
                 if record.directory != self.directory:
                     self.say(f"run {figures.shown(Path(record.directory))}")
                 self.directory = record.directory
@@ -90,14 +91,15 @@ class Console:
                 self.say(f"{self._job.name} · {parameters} parameters · {record.optimizer} · {by}")
             case Notice():
                 self.has_lost |= record.kind == "died"
-                # Print the death of a process only if training continues: ``record.text`` then has a ";". Otherwise the
-                # run's final error reports the death.
-                if record.kind == "raised":  # printed if the worker is replaced; otherwise it is the run's final error
+                # A worker's exception: printed later if the worker is replaced, else reported as the run's final error
+                if record.kind == "raised":
                     self._raised.append(stamped(record.text))
                 elif self._quiet and record.kind in LOUD:
                     new_screen(is_stderr=True).print(record.text, soft_wrap=True)
                 elif record.text.startswith("warning: "):
                     self.say(record.text)
+                # Print the death of a process only if training continues, which a "; " in the event's text indicates.
+                # Otherwise the run's final error reports the death.
                 elif record.kind not in SILENT or (record.kind == "died" and "; " in record.text):
                     self.say(*self._raised)
                     self._raised.clear()
@@ -162,7 +164,7 @@ class Console:
 
 
 def stamped(text: str) -> str:
-    """Returns ``14:03:09 text``, with the present time."""
+    """Prefixes the text with the current time: ``14:03:09 text``."""
     return f"{time.strftime('%H:%M:%S')} {text}"
 
 
@@ -206,7 +208,8 @@ def live_line(standing: ProgressLine, width: int) -> Text:
         if standing.share is not None and cells >= BAR_CELLS // 2:
             halves = round(standing.share * cells * 2)
             full = "━" * (halves // 2) + "╸" * (halves % 2)
-            rest = "─" * (cells - len(full))  # thinner, for terminals without colours
+            # The unfinished part of the bar is thinner, so it shows without colours too
+            rest = "─" * (cells - len(full))
             line.append(f" {full}", style="not bold cyan").append(rest, style="not bold bright_black")
             break
     else:
@@ -221,7 +224,8 @@ def plain_line(standing: ProgressLine) -> str:
 
 
 def _facts(standing: ProgressLine, logged: bool = False, sent: bool = False) -> list[str]:
-    """Returns the words of the progress line. ``logged``: with values of ``run.log``. ``sent``: with the bytes sent."""
+    """Returns the items of the progress line, such as loss, speed and ETA. ``logged``: include the values from
+    ``run.log``. ``sent``: include the bytes sent."""
     share = standing.share
     facts = [f"{figures.percent(share):>5}" if share is not None else f"step {standing.done:,}"]
     if standing.loss is not None:
@@ -243,7 +247,7 @@ def logged_values(values: Mapping[str, float | None]) -> list[str]:
 
 def result_line(summary: Summary, *more: str) -> str:
     """Returns ``done in 0:58 · loss 1.98 · waited 4 % of the time``, with ``more`` after the loss."""
-    seconds = figures.duration(summary.seconds)  # without the start of the run, so that speeds fit to it
+    seconds = figures.duration(summary.seconds)  # training time without start-up, to match the printed speed
     parts = [f"done in {seconds}" if summary.status == "done" else f"{summary.status} after {seconds} of training"]
     if summary.loss is not None:
         parts.append(f"loss {figures.loss(summary.loss)}")

@@ -126,7 +126,8 @@ def _run(order: CoordinatorOrder, opened: contextlib.ExitStack) -> int:
 
 
 def _other_nodes(order: CoordinatorOrder, job: Job) -> OtherNodes:
-    """Listens for the other nodes, at the port after those of workers and servers, and tells rank 0 the address."""
+    """Listens for the job's other nodes, which keep copies of its checkpoints, and sends the address to rank 0. With a
+    fixed ``--port``, uses the first port after the workers' and servers' ports."""
     host = order.host if job.interface is None else own_address(job.interface).address
     port = job.port and job.port + job.places + len(job.servers_elsewhere)
     nodes = OtherNodes(order.job, host, port, None if job.insecure else job_key(os.environ), len(order.hosts) - 1)
@@ -135,7 +136,8 @@ def _other_nodes(order: CoordinatorOrder, job: Job) -> OtherNodes:
 
 
 def _checkpoint(order: CoordinatorOrder, nodes: OtherNodes | None, place: Place) -> Loaded | None:
-    """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run. ``last`` asks the other nodes too."""
+    """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run. With PACELINE_RESUME=last, the other
+    nodes are asked for their newest checkpoint too."""
     wanted = os.environ.get(VARIABLE, "")
     if nodes is not None and wanted == LAST:
         newest = fetch_newest(nodes, place, lambda: _tell_rank_0(order, FETCHING))

@@ -1,4 +1,4 @@
-"""Kills a worker in the middle of ``paceline demo``, and tells from the run's records what became of its samples."""
+"""Kills a worker in the middle of ``paceline demo``, and reports whether every sample was still trained on once."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from paceline.cli.figures import plural
 from paceline.config import Job
 from paceline.events import Metric, Notice, Record, Started
 
-RANK = 1  # worker 0 prints the script's output
+RANK = 1  # the worker to kill; not worker 0, which prints the script's output
 
 
 class DemoKiller:
-    """Passes a run's records on to ``console``, and kills worker 1 when half of the ``samples`` have been counted."""
+    """Forwards a run's events to ``console``, and kills worker 1 once half of the ``samples`` have been trained on."""
 
     def __init__(self, job: Job, samples: int, console: Console) -> None:
         self._job, self._samples, self._console = job, samples, console
         self._pid: int | None = None
         self._counted = 0
-        self._killed_at = 0  # step; 0 if no worker was killed
-        self._whole = 0  # samples of a step of all workers
-        self._without = 0  # number of steps without worker 1
+        self._killed_at = 0  # the step after which the worker was killed; 0 if it was not killed
+        self._whole = 0  # number of samples in a step to which all workers contribute
+        self._without = 0  # number of steps taken while the killed worker was missing
         self._is_back = False
         self.samples_per_s: float | None = None  # mean speed until the kill
 
@@ -33,7 +33,7 @@ class DemoKiller:
             case Started(processes=processes):
                 self._pid = next((each.pid for each in processes if (each.role, each.rank) == ("worker", RANK)), None)
             case Notice(kind="died", rank=rank) if rank == RANK:
-                self._pid = None  # another process may get this number
+                self._pid = None  # the worker is dead, and its PID may be reused by another process
             case Metric():
                 self._counted += record.samples
                 if self._killed_at:

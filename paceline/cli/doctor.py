@@ -87,7 +87,8 @@ def _is_ipv6(text: str) -> bool:
         return False
 
 
-_IN_JSON = {"optimizers": "steps", "address": "interface"}  # older names of checks, which `--json` keeps for programs
+# Former names of checks, which `--json` still prints so that programs that parse it keep working
+_IN_JSON = {"optimizers": "steps", "address": "interface"}
 
 
 def _show(findings: Sequence[CheckResult], json: bool, screen: Screen) -> int:

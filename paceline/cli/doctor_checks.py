@@ -37,14 +37,15 @@ _JOB = "doctor"
 _PIECE_BYTES = 2**20
 _PIECES = 64  # number of blocks sent in each direction to measure the bandwidth
 _PINGS = 100
-_FAST_MB_S = 60.0  # advise users to compress gradients if the network is slower; 1 Gbit/s carries twice as much
-_GRADIENTS_MB = 40.0  # example for users: float32 gradients of 10 million parameters
+_FAST_MB_S = 60.0  # below this bandwidth in MB/s (about 0.5 Gbit/s), users are advised to compress gradients
+_GRADIENTS_MB = 40.0  # float32 gradients of 10 million parameters, the example in the bandwidth advice
 _ANSWER_S = 30.0
 _BATCHES_BYTES = 10**9  # size of /dev/shm that is enough for most DataLoaders
 
 
 class Probe(msgspec.Struct, frozen=True, tag_field="t", tag=1, array_like=True):
-    """A message of ``doctor --peer``. Reply: a ProbeAnswer without data, then ``pieces`` of them with 1 MiB each."""
+    """The request that ``paceline doctor --peer`` sends to measure the network. The other machine replies with one
+    empty ProbeAnswer, followed by ``pieces`` ProbeAnswers of 1 MiB each."""
 
     pieces: int = 0
 
@@ -85,7 +86,8 @@ def examine(
 
 
 def _checked(what: str, check: Callable[[], tuple[str, str]]) -> CheckResult:
-    """Returns the result of ``check`` and advice ("" if none is needed), or the error if this machine cannot train."""
+    """Runs one check. ``check`` returns (finding, advice), where the advice is "" if all is well. If it raises
+    PacelineError, the result says that this machine cannot train."""
     try:
         told, fix = check()
     except PacelineError as error:
@@ -214,7 +216,8 @@ def _key(environment: Mapping[str, str]) -> tuple[str, str]:
 
 @dataclass(frozen=True)
 class Speeds:
-    """The network to another machine, with its version of paceline. ``both_mb_s``: in each direction, at once."""
+    """The measured latency and bandwidth to another machine. ``version``: that machine's version of paceline.
+    ``both_mb_s``: MB/s in each direction while both machines send at the same time."""
 
     version: str
     round_trip_s: float
@@ -250,7 +253,7 @@ class Station:
                 case PeerConnected():
                     on_joined()
                 case Received(link, Probe(pieces)):
-                    with suppress(LinkEnded):  # the other machine has disconnected: an ``LinkClosed`` event follows
+                    with suppress(LinkEnded):  # the other machine has disconnected: a ``LinkClosed`` event follows
                         link.send(ProbeAnswer(__version__))
                         for _ in range(min(pieces, _PIECES)):
                             link.send(ProbeAnswer(__version__), self._memory)
@@ -277,7 +280,8 @@ class Station:
             self._ask(link, Probe(_PIECES), _PIECES)
             back_s = time.perf_counter() - began_s
             began_s = time.perf_counter()
-            for _ in range(_PIECES):  # as machines do that exchange gradients: each block is answered with one
+            # Both directions at once, as in an all-reduce: each block is answered with a block
+            for _ in range(_PIECES):
                 link.send(Probe(1), self._memory)
             self._take(2 * _PIECES)
             both_s = time.perf_counter() - began_s
@@ -287,7 +291,7 @@ class Station:
         return Speeds(version, median(trips_s), size_mb / there_s, size_mb / back_s, size_mb / both_s)
 
     def measure(self, host: str, port: int, timeout_s: float = 10.0) -> list[CheckResult]:
-        """Measures the network to another machine, as ``speeds``, and describes it."""
+        """Measures latency and bandwidth to another machine, and returns the results as lines for the user."""
         found = self.speeds(host, port, timeout_s)
         version = found.version
         how = "TLS 1.3, same job key" if self.end.credentials else "not encrypted"

@@ -118,7 +118,8 @@ def effective(job: Job, option: str) -> str:
 
 
 def _threads_by_host(hosts: Sequence[str]) -> str:
-    """Returns how many threads each worker has: ``2 on localhost, 1/4 of its cores on desktop``. Asks no host."""
+    """Describes how many threads each worker gets: ``2 on localhost, 1/4 of its cores on desktop``. Does not connect to
+    other hosts, so their numbers of cores are unknown."""
     here, texts = names_of_this_machine(), []
     for host in dict.fromkeys(hosts):
         count = hosts.count(host)

@@ -29,13 +29,14 @@ KINDS = ("trainjob", "rayjob")
 _PORT = 29500  # torchrun's port in Kubernetes
 _SLURM_PORTS = range(20000, 30000)  # torchrun's port, chosen by the job's ID: two jobs may share a node
 _SAVES_S = 120  # a SLURM job saves a checkpoint this long before its time limit
-_LONGEST_NAME = 40  # characters of a job's name; Kubernetes operators for Ray and torchrun accept at most 47
+_LONGEST_NAME = 40  # limit on the length of a job's name; Kubernetes operators for Ray and torchrun accept 47
 _RAY_TOKENS = (2, 52)  # the first version of Ray that supports access tokens; Ray 2.61 requires them by default
 _KEY = "job.key"  # name of the key file, and of the key in the Secret's data
 _SET_BY_LAUNCHER = ("workers", "engine", "ray_address")  # options that torchrun or Ray sets in the exported job
 _ONLY_RAY = ("max_workers", "gpus")  # options that only a RayJob uses: torchrun ignores them
 _RUNS = "/runs"  # where the pods of a TrainJob mount the volume for their runs
-_POD = ("python3", "-m", "paceline.hosts.starters.pod")  # ends torchrun when the first pod was replaced
+# Wrapper command that runs torchrun in a pod, and ends it if the job's first pod was replaced
+_POD = ("python3", "-m", "paceline.hosts.starters.pod")
 _GPU = "nvidia.com/gpu"
 _CONTROL = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufeff]")
 
@@ -156,13 +157,15 @@ fi
 """
 
 
-# A TrainJob cannot set the restart policy. JobSet's default is OnFailure, and a Job's default backoffLimit is 6.
+# Comment for the exported manifest, on restarts. A Kubeflow TrainJob cannot set its restart policy, so the defaults
+# apply: OnFailure (from JobSet) and a backoffLimit of 6 (from Job).
 _RESTARTS = f"""Kubernetes replaces a lost pod and restarts containers that fail. The run continues from the newest
 # checkpoint in {_RUNS}, of which the first two pods have a copy each. The job fails at the 6th restart, counted over
 # all containers. For more restarts, set backoffLimit in the runtime torch-distributed.
 # A pod that is terminated saves a checkpoint. It is killed after 30 s, which is too short for a large model."""
 
-# The fields are those of Kubeflow Trainer 2.2 and 2.3; earlier versions have ``podTemplateOverrides`` in their place.
+# The part of a TrainJob manifest that mounts volumes. It uses the fields of Kubeflow Trainer 2.2 and 2.3; earlier
+# versions have ``podTemplateOverrides`` instead.
 _VOLUMES = f"""
   runtimePatches: # needs Kubeflow Trainer 2.2 or later
     - manager: paceline
@@ -270,7 +273,8 @@ spec:
 
 
 def bash_word(text: str) -> str:
-    """Quotes a word for bash, without control characters. ``sbatch`` refuses the line ends of Windows, for example."""
+    """Quotes a word for bash, and escapes its control characters: ``sbatch`` rejects a script with Windows line
+    endings, for example."""
     if text.isprintable():
         return shlex.quote(text)
     escaped = (char if char.isprintable() and char not in "'\\" else _escaped(char) for char in text)
@@ -335,5 +339,6 @@ def _comments(job: Job, saves: str) -> str:
 
 
 def quoted(value: object) -> str:
-    """Returns a value as one line of JSON, which is valid YAML and TOML. Both refuse some control characters."""
+    """Returns a value as one line of JSON that is also valid YAML and TOML. Escapes the control characters that YAML or
+    TOML rejects."""
     return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", json.dumps(value, ensure_ascii=False))

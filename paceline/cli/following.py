@@ -1,4 +1,4 @@
-"""Follows a run that another process coordinates, by reading its directory. Also asks such a run to stop."""
+"""Watches a run that another process coordinates, by polling the files in its directory. Can also ask it to stop."""
 
 from __future__ import annotations
 
@@ -27,15 +27,16 @@ _METRICS = msgspec.json.Decoder(Metric)
 
 
 def follow(directory: Path, watch: Callable[[Record], None]) -> Summary:
-    """Calls ``watch`` with each new record of the run, and returns its summary when it has ended. Raises HostError if
-    the run ends on this machine without one."""
+    """Calls ``watch`` with each new event or metric of the run. Blocks until the run ends, and returns its summary.
+    Raises HostError if the run ends on this machine without writing a summary."""
     metrics, output = _Growing(directory / "metrics.jsonl"), _Growing(directory / "logs" / "worker-0.log")
     output.read()
     text, seen, is_first = getincrementaldecoder("utf-8")("replace"), set[bytes](), True
     while True:
         is_last = not goes_on(directory)
         records = list[Notice | Epoch | Wrapped | Metric]()
-        for line in _Growing(directory / "events.jsonl").lines():  # all of them: a takeover may replace some
+        # Reads the whole file each time: a new coordinator may have rewritten lines after a failover
+        for line in _Growing(directory / "events.jsonl").lines():
             with suppress(msgspec.DecodeError, UnicodeDecodeError):
                 records += [_EVENTS.decode(line)] if line not in seen else []
                 seen.add(line)
@@ -43,7 +44,8 @@ def follow(directory: Path, watch: Callable[[Record], None]) -> Summary:
             with suppress(msgspec.DecodeError, UnicodeDecodeError):
                 records.append(_METRICS.decode(line))
         for record in sorted(records, key=lambda record: record.time_s):
-            if not is_first or isinstance(record, Epoch | Metric):  # only the progress needs the past
+            # Of the records written before we attached, only epochs and metrics are replayed, for the progress line
+            if not is_first or isinstance(record, Epoch | Metric):
                 watch(record)
         if printed := text.decode(output.read()):
             watch(Output(printed))
@@ -60,7 +62,8 @@ def follow(directory: Path, watch: Callable[[Record], None]) -> Summary:
 
 
 def follow_to_end(directory: Path, watch: Callable[[Record], None]) -> Summary:
-    """Like ``follow``, for a ``paceline run`` that has yielded: Ctrl-C stops the run, and its error is raised."""
+    """Watches a run until it ends, after another machine has taken over as its coordinator from this ``paceline run``.
+    Unlike in ``follow``, Ctrl-C stops the run, and a failed or stopped run raises an error."""
 
     def stop(number: int, frame: object) -> None:
         signal.signal(number, signal.default_int_handler)  # a second Ctrl-C only ends this process
@@ -77,9 +80,10 @@ def follow_to_end(directory: Path, watch: Callable[[Record], None]) -> Summary:
 
 
 def ask_to_stop(directory: Path) -> None:
-    """Asks this machine's hand, or else the run's launcher. Raises UsageError if the run is over, HostError."""
+    """Asks a run to stop, as Ctrl-C does. The request goes to this machine's agent process (with ``--hosts``), else to
+    the run's launcher. Raises UsageError if the run is over, and HostError."""
     for folder in hand_folders(directory):
-        with suppress(UsageError):  # the hand of another machine, in a shared folder
+        with suppress(UsageError):  # in a shared directory, this folder may belong to another machine
             ask(folder, messages.Interrupt(1))
             return
     ask(directory, messages.Interrupt(1))
@@ -93,7 +97,8 @@ class _Growing:
 
     def read(self) -> bytes:
         with suppress(OSError), self._path.open("rb") as file:
-            file.seek(min(self._offset, os.fstat(file.fileno()).st_size))  # a takeover may have cut the file
+            # After a failover, the new coordinator may have truncated the file
+            file.seek(min(self._offset, os.fstat(file.fileno()).st_size))
             data, self._offset = file.read(), file.tell()
             return data
         return b""

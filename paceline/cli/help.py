@@ -58,7 +58,7 @@ def _two_columns(label: str, text: str, cells: int, width: int) -> str:
     if not label:
         return textwrap.fill(text, width, initial_indent="  ", subsequent_indent="  ")
     indent = " " * (cells + 4)
-    most = min(34, width - len(indent))  # a default that is not longer stays on one line
+    most = min(34, width - len(indent))  # a "[default: ...]" of up to this many characters is never wrapped
     text = re.sub(
         r"\[default: [^]]+\]", lambda found: found[0].replace(" ", "\xa0" if len(found[0]) <= most else " "), text
     )

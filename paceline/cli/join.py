@@ -1,4 +1,5 @@
-"""``paceline join``: trains one model together with another data owner. This machine's table is never sent."""
+"""``paceline join``: joins another data owner's run, for vertical federated learning. This machine's data table is
+never sent."""
 
 from __future__ import annotations
 
@@ -17,7 +18,8 @@ _PATIENCE_S = 60.0  # how long to try to connect to the other data owner's run
 
 
 def join_run(arguments: Sequence[str], flags: Flags) -> NoReturn:
-    """Runs the script. In ``run.columns``, it trains until the other data owner's run ends. Then this process ends."""
+    """Runs ``paceline join``. The script's call of ``run.columns`` trains until the other data owner's run ends, and
+    then this process exits."""
     (address, script, *args), folder = arguments, run_folder(flags)
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) < 2**16:

@@ -1,4 +1,4 @@
-"""Fits text to a terminal: breaks lines at words, and shows control characters instead of obeying them."""
+"""Prepares text for a terminal: wraps lines between words, and replaces control characters by visible symbols."""
 
 from __future__ import annotations
 
@@ -8,27 +8,29 @@ from collections.abc import Iterator
 from rich.cells import cell_len
 from rich.text import Text
 
-# Characters that move the cursor, change colours or turn text around -> a visible character. Newlines and tabs stay.
+# Translation table that replaces characters that move the cursor, change colours or reverse the text direction by
+# visible symbols. Newlines and tabs are kept.
 _VISIBLE = {code: 0x2400 + code for code in range(32) if chr(code) not in "\n\t"} | {0x7F: 0x2421}
 _VISIBLE |= dict.fromkeys([*range(0x80, 0xA0), *range(0x202A, 0x202F), *range(0x2066, 0x206A)], 0xFFFD)
 
-# What a line begins with: an indent, a time, or a label such as "why:   ". Its further rows are indented as much.
+# Matches a line's prefix: an indent, a time, or a label such as "why:". When the line is wrapped, the following rows
+# are indented by the width of the prefix.
 _LABEL = re.compile(r"\s*(?:\d\d:\d\d:\d\d |(?:error|warning|note|fix): +|[^\s:]+:? {2,})?")
 _COMMANDS = ("fix", "next", "take", "command")  # labels of lines that users paste into a shell
 _LAST_COMMAND = re.compile(r"(?<=: )paceline ")  # a command that ends a sentence: "Continue it: paceline resume"
-_WORD = re.compile(r"""(?:'[^']*'|"[^"]*")+(?!\S)|\S+""")  # a word that a shell command quotes stays in one piece
+_WORD = re.compile(r"""(?:'[^']*'|"[^"]*")+(?!\S)|\S+""")  # matches a word; a quoted shell argument counts as one word
 
 
 def visible(text: str) -> str:
-    """Returns text that a terminal only shows: ``␛[2J`` instead of a command that clears the screen."""
+    """Replaces control characters by visible symbols, so that ``␛[2J`` is printed instead of clearing the screen."""
     return text.translate(_VISIBLE)
 
 
 def folded(text: Text, width: int) -> Text:
-    """Breaks each line that is longer than ``width`` at words. Only a word that is longer itself is cut.
+    """Wraps lines that are longer than ``width`` between words. A word is split only if it is longer than a row.
 
-    A command is filled up with spaces instead, so that the terminal continues it on the next row: if users copy it, it
-    is still one line.
+    A shell command gets no newline. It is padded with spaces until the terminal itself wraps it, so that it is still
+    one line when users copy it.
     """
     breaks, start = [], 0
     for line in text.plain.split("\n"):
@@ -41,7 +43,8 @@ def folded(text: Text, width: int) -> Text:
 
 
 def _breaks(line: str, width: int) -> Iterator[tuple[int, int, str]]:
-    """Yields the start and end of each gap between two words where a new row begins, and what to put there instead."""
+    """Yields (start, end, replacement) for each gap between words at which the line is wrapped. The replacement is a
+    newline or padding, followed by the indent."""
     label = _LABEL.match(line)
     start = label[0] if label is not None else ""
     indent = len(start) if len(start) <= width // 3 else 2
@@ -59,4 +62,4 @@ def _breaks(line: str, width: int) -> Iterator[tuple[int, int, str]]:
         end, cells = (
             word.end(),
             (cells + gap + length - 1) % width + 1,
-        )  # %: the terminal breaks words longer than a line
+        )  # modulo, because the terminal itself wraps a word that is longer than a row

@@ -23,13 +23,13 @@ from paceline.report.plots import rates_plot
 from paceline.run.run_here import run_here
 
 STEPS = 150
-_NEAR = 0.04  # the loss is averaged over this share of the steps before and after each
-_RISEN = 4.0  # the trial ends when the loss is this many times the lowest one
-_FALLEN = 0.97  # the loss must fall below this share of the first one
+_NEAR = 0.04  # each loss is smoothed with its neighbours: this fraction of all steps on either side
+_RISEN = 4.0  # the learning-rate sweep ends when the loss exceeds its minimum by this factor
+_FALLEN = 0.97  # a rate is suggested only if the loss falls below this fraction of the first loss
 
 
 class _TrialOver(Exception):
-    """Ends the trial after the last step, or when the loss has risen."""
+    """Raised to end the learning-rate sweep, after its last step or when the loss has risen sharply."""
 
 
 def find_rate(arguments: Sequence[str], flags: Flags, engine: Engine = run_here) -> int:
@@ -64,7 +64,7 @@ def find_rate(arguments: Sequence[str], flags: Flags, engine: Engine = run_here)
 
 
 def averaged(losses: Sequence[float]) -> list[float]:
-    """Returns the mean of each loss and its neighbours."""
+    """Returns the losses smoothed by a centred moving average."""
     near = max(1, round(_NEAR * len(losses)))
     return [fmean(losses[max(0, place - near) : place + near + 1]) for place in range(len(losses))]
 
@@ -77,7 +77,8 @@ def suggested(rates: Sequence[float], losses: Sequence[float]) -> float | None:
 
 
 def _losses(job: Job, program: Script, engine: Engine, show: Callable[[Record], None]) -> list[float]:
-    """Trains on trial, and returns the loss of each step until it rises."""
+    """Runs the learning-rate sweep, without changing the user's files. Returns the loss of each step; stops early if
+    the loss rises sharply."""
     losses: list[float] = []
 
     def watch(record: Record) -> None:

@@ -21,7 +21,8 @@ from paceline.cli.streams import open_closed, outlive
 from paceline.errors import Interrupted, PacelineError, UsageError
 
 _HELP = ("-h", "--help", "--help-all")
-_TRAINING = ("run", "resume", "demo", "plan", "lr-find", "compare")  # with --json, print an object even after an error
+# Commands that train; with --json, they print a JSON result even after an error
+_TRAINING = ("run", "resume", "demo", "plan", "lr-find", "compare")
 
 
 def main(tokens: Sequence[str] | None = None) -> NoReturn:

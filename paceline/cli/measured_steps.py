@@ -1,4 +1,4 @@
-"""Reads the steps that runs have measured, to simulate more workers."""
+"""Reads the step times of real runs, from which ``paceline simulate`` estimates the speed of more workers."""
 
 from __future__ import annotations
 
@@ -20,15 +20,18 @@ from paceline.report.series import read_series
 
 MOST_STEPS = 2000
 FEWEST_STEPS = 20
-_LATEST = 50  # number of runs among which those of the same script are found
-_ALIKE = 1.1  # how many times larger one run's batches may be than another's, as the last ones of an epoch are smaller
+_LATEST = 50  # how many of the newest runs are searched for runs of the same script
+_ALIKE = 1.1  # largest accepted ratio of two runs' mean batch sizes; above 1, as an epoch's last batch is smaller
 _USUAL = {"engine": "local", "servers": 0, "layout": "none", "balance": False, "slow": None, "batches_per_step": None}
 
 
 class MeasuredRun(NamedTuple):
-    """``cluster``: its workers, and the cores that they shared. ``steps``: those of a worker with cores of its own;
-    None if the run has more than 2 workers or another pace than sync, as metrics.jsonl has only means over workers.
-    ``batch``: samples of a worker in each step."""
+    """The measurements of one real run.
+
+    ``cluster``: its number of workers and of the cores that they shared. ``batch``: one worker's samples per step.
+    ``steps``: the step times that a worker would have on cores of its own. They can be derived only for a ``sync`` run
+    with 1 or 2 workers, because metrics.jsonl has only means over workers; else ``steps`` is None.
+    """
 
     files: RunFiles
     pace: Pace
@@ -40,8 +43,8 @@ class MeasuredRun(NamedTuple):
 
 
 def newest_alike(runs: Sequence[RunFiles]) -> list[RunFiles]:
-    """Returns the newest run, and the newest of the same script at sync for each other number of workers. ``runs``: the
-    oldest first."""
+    """Returns the newest run and, for each other number of workers, the newest ``sync`` run of the same script.
+    ``runs`` must be sorted oldest first."""
     found, wanted = dict[int, RunFiles](), None
     for run in reversed(runs[-_LATEST:]):
         with suppress(PacelineError):
@@ -54,7 +57,8 @@ def newest_alike(runs: Sequence[RunFiles]) -> list[RunFiles]:
 
 
 def read_measured(runs: Sequence[RunFiles]) -> list[MeasuredRun]:
-    """Raises UsageError if the runs cannot be compared, or if none has ``steps``."""
+    """Reads the timings of the runs. Raises UsageError if the runs are not comparable, or if none is a ``sync`` run
+    with 1 or 2 workers, the only kind whose step times can be replayed."""
     settings = [config_file.load(run.directory / "config.toml") for run in runs]
     fix = measuring(settings[0])
     for key in ("script", "args"):
@@ -90,7 +94,8 @@ def _read(run: RunFiles, settings: Mapping[str, object], fix: str) -> MeasuredRu
         raise UsageError(f"run {run.name!r} has {[*unusual, f'pace {pace}'][0]}, which cannot be simulated", fix=fix)
 
     series = read_series(run.directory / "metrics.jsonl", most=sys.maxsize)
-    kept = np.flatnonzero(np.diff(series.epoch, prepend=0.0) == 0)  # without first steps, which wait for the loader
+    # Skips the first step of each epoch, which waits for the data loader
+    kept = np.flatnonzero(np.diff(series.epoch, prepend=0.0) == 0)
     kept = kept[len(kept) // 10 :][-MOST_STEPS // workers :]
     samples = np.diff(series.samples, prepend=0.0)[kept]
     if len(kept) < FEWEST_STEPS or not samples.any():
@@ -100,11 +105,12 @@ def _read(run: RunFiles, settings: Mapping[str, object], fix: str) -> MeasuredRu
     cores = int(run.info.machines[0]["cores"]) if run.info.machines else workers
     threads = settings.get("threads")
     threads = threads if isinstance(threads, int) else max(1, cores // workers)
-    cores = max(cores // threads, 1)  # for workers, each of which computes on as many cores as it has threads
+    cores = max(cores // threads, 1)  # now the number of workers that can compute at once, at one core per thread
     turns, batch = math.ceil(workers / cores), float(samples.mean()) / workers
     steps = None
     if workers <= 2 and str(pace) == "sync":
-        # The faster of two workers waits for the other. Which one that was is not known, so they take turns.
+        # In each step, the faster of two workers waits for the other. The metrics do not say which one was faster, so
+        # assume that they alternate.
         apart = (workers - 1) * waiting * (-1.0) ** np.arange(len(kept))
         each = np.concatenate([computing + apart, computing - apart][:workers])
         steps = MeasuredSteps(np.maximum(each, 0.0) / turns, float(exchanging.mean()) / turns, batch)

@@ -29,8 +29,8 @@ from paceline.errors import UsageError, warning
 from paceline.hosts.starters.ssh_hosts import host_of_each
 from paceline.paces import parse_pace
 
-# Title of a group in ``--help`` -> option -> description. docs/cli.md must have the same descriptions. The option ""
-# has the description of the whole group.
+# Help texts: maps the title of each group in ``--help`` to its options and their descriptions. The key "" holds the
+# description of the group itself. docs/cli.md must have the same descriptions.
 OptionTable: TypeAlias = Mapping[str, Mapping[str, str]]
 # The options on a command line: ``{"run_dir": "runs", "json": True}`` for ``--run-dir runs --json``
 Flags: TypeAlias = Mapping[str, Any]
@@ -230,7 +230,7 @@ def notes_of_variables(environment: Mapping[str, str]) -> list[str]:
 
 
 def automatic(flags: Flags, environment: Mapping[str, str]) -> list[str]:
-    """Returns the options that are ``auto``, so that a plan must choose them."""
+    """Returns which of the options "workers" and "pace" are set to ``auto``, and so must be chosen by a benchmark."""
     return [name for name in ("workers", "pace") if flags.get(name, environment.get(variable(name))) == "auto"]
 
 

@@ -20,8 +20,8 @@ from paceline.events import Summary
 
 
 class Screen(Console):
-    """Shows control characters in text instead of obeying them, as users may have written parts of it. On a terminal,
-    breaks lines at words. A file or pipe gets whole lines."""
+    """A ``rich`` console that replaces control characters by visible symbols, since the text may come from users. Wraps
+    lines between words on a terminal, but not in a file or pipe."""
 
     def __init__(self, file: TextIO) -> None:
         super().__init__(file=file, highlight=False, markup=False, emoji=False)
@@ -36,7 +36,7 @@ class Screen(Console):
 
 
 def row_cells(screen: Console) -> int:
-    """Returns the length of a row. In a file or pipe, rows have any length."""
+    """Returns the terminal's width in characters, or sys.maxsize if the output is a file or pipe."""
     return screen.width if screen.file.isatty() else sys.maxsize
 
 
@@ -47,8 +47,8 @@ def screen(*, is_stderr: bool = False) -> Screen:
 def print_table(screen: Console, heads: Sequence[str], rows: Iterable[Sequence[str | Text]], numbers: int = 0) -> None:
     """Prints a table whose last ``numbers`` columns are aligned right. Without ``heads``, rows are a label and a text.
 
-    Never shortens a cell, so that names and paths can be copied. If rows are too long for the terminal, the first
-    column gets rows of its own.
+    Never shortens a cell, so that names and paths can be copied. If rows are too long for the terminal, each row's
+    first cell is printed on a line of its own.
     """
     if not heads:
         _print_details(screen, [(str(label), str(text)) for label, text in rows])
@@ -115,7 +115,8 @@ def result(
 def report(error: PacelineError, stderr: TextIO, tokens: Sequence[str] = ()) -> None:
     """Prints the script's traceback, if the error has one, then the lines ``error:``, ``why:`` and ``fix:``.
 
-    ``tokens``: words after ``paceline``, to print a corrected command. If empty, prints environment variables to set.
+    ``tokens``: the command line after ``paceline``, from which a corrected command is built for ``fix:``. Without
+    tokens, ``fix:`` names environment variables to set instead.
     """
     if isinstance(error, ScriptError) and error.traceback:
         stderr.write(visible(error.traceback.rstrip("\n")) + "\n\n")

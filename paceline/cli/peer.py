@@ -1,4 +1,4 @@
-"""``paceline plan --peer``: what a second machine would bring, predicted from the measured network."""
+"""``paceline plan --peer``: measures the network to a second machine, and predicts the speedup from adding it."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from paceline.cli.figures import plural
 from paceline.cli.prediction import speedup
 from paceline.cli.ways import TrainingWay
 
-_CODECS = {"none": 1.0, "int4": 1 / 7}  # codec -> its share of the gradients' bytes
+_CODECS = {"none": 1.0, "int4": 1 / 7}  # gradient compression -> compressed size as a fraction of the full size
 
 
 @dataclass(frozen=True)
 class PeerMachine:
-    """The other machine, and the network to it."""
+    """A second machine that could join the training, and the measured speed of the network to it."""
 
     host: str
     speeds: Speeds
@@ -28,7 +28,8 @@ class PeerMachine:
         return cls(host, Station(environment, insecure=insecure).speeds(host, port))
 
     def speedups(self, found: Sequence[TrainingWay]) -> dict[str, tuple[float, float]]:
-        """Returns codec -> the lowest and the highest speedup over this machine's fastest way at ``sync``."""
+        """Predicts the (lowest, highest) speedup of two machines for each gradient compression, relative to the fastest
+        ``sync`` configuration that was measured on this machine."""
         if (way := fastest(found)) is None or way.step is None:
             return {}
         bytes_per_s, trip_s = 1e6 * self.speeds.both_mb_s, self.speeds.round_trip_s
@@ -48,6 +49,7 @@ class PeerMachine:
 
 
 def fastest(found: Sequence[TrainingWay]) -> TrainingWay | None:
-    """Returns the fastest way at ``sync`` with whole models and without servers: only for these the formulas hold."""
+    """Returns the fastest ``sync`` configuration without pipeline stages and parameter servers. The prediction for two
+    machines is valid only for such configurations."""
     fitting = [way for way in found if way.job.pace.averages_gradients and way.job.stages == 1 and not way.job.servers]
     return max((way for way in fitting if way.speed), key=lambda way: way.speed, default=None)

@@ -1,4 +1,4 @@
-"""``paceline plan``: trains for a few seconds in several ways, and prints the command for the best one."""
+"""``paceline plan``: benchmarks a script in several configurations, and prints the command for the best one."""
 
 from __future__ import annotations
 
@@ -40,7 +40,8 @@ UNKNOWN = "unknown, other programs use the cores"
 
 
 class PlanResult(NamedTuple):
-    """``best`` is None if other programs used the cores, so that the speeds say nothing."""
+    """The benchmarked configurations, the best one, and the reason for the choice. ``best`` is None if other programs
+    used the cores, which makes the measured speeds meaningless."""
 
     found: list[TrainingWay]
     best: TrainingWay | None
@@ -58,8 +59,8 @@ def run_plan(arguments: Sequence[str], flags: Flags, engine: Engine = run_here) 
     if "peer" in flags and job.batches_per_step:
         why = "it predicts an all-reduce; with --batches-per-step, each gradient is sent to the first machine"
         raise UsageError("--peer does not work with --batches-per-step or --audit", why=why, options={"peer": None})
-    if "peer" in flags:  # before the trials, as nobody may listen there
-        from paceline.cli.peer import PeerMachine, fastest  # not at the top: imports much that only networks need
+    if "peer" in flags:  # measure the network first, to fail early if the other machine is not listening
+        from paceline.cli.peer import PeerMachine, fastest  # imported here: it loads the network code
 
         other = PeerMachine.measured(flags["peer"], os.environ, insecure=job.insecure)
     found, best, why = plan(job, program, engine, say)
@@ -88,8 +89,8 @@ def run_plan(arguments: Sequence[str], flags: Flags, engine: Engine = run_here) 
 def plan(
     job: Job, program: Script, engine: Engine, say: Callable[[str], None], options: Collection[str] = ALL
 ) -> PlanResult:
-    """Measures several ways to train, which differ in these ``options``, and chooses one. Passes a line for each to
-    ``say``. Raises PacelineError if the script fails in one process, or cannot be measured."""
+    """Benchmarks training configurations that differ in the given ``options``, and chooses the best. Calls ``say`` with
+    a line of text for each. Raises PacelineError if the script fails in one process, or cannot be measured."""
     cores, free_bytes, found = usable_cores(), available_bytes(), list[TrainingWay]()
     to_try = first_ways(job, cores, options)
     varied = {"workers", "servers"} if job.batches_per_step else {"workers", "pace", "servers"}
@@ -103,9 +104,10 @@ def plan(
         say(f"      every way has {same} in a process, so all give the same result")
     while to_try:
         way = measured(to_try.pop(0), program, engine)
-        if way.others:  # once more, as the others may have stopped
+        if way.others:  # other programs disturbed the benchmark: repeat it, as they may have stopped
             way = measured(way, program, engine)
-        elif found and is_wrong(way, found[0], cores):  # the first trial was slow: its files had to come from the disk
+        # An impossible speedup: the baseline probably ran with a cold file cache, so measure it again
+        elif found and is_wrong(way, found[0], cores):
             found[0] = measured(found[0], program, engine)
             say(_line(found[0], found[0], cores))
         found.append(way)
@@ -127,7 +129,7 @@ def plan(
 
 
 def _note(best: TrainingWay, found: Sequence[TrainingWay]) -> str:
-    """Returns what several workers change in training."""
+    """Returns a note for the user on how several workers change the effective batch size, and what to do about it."""
     count, split = best.job.workers, split_way(found)
     if best.job.split_batches:
         return f"each batch of the script is divided among {count} workers, so batch_size and schedules can stay"
@@ -157,9 +159,10 @@ def as_json(way: TrainingWay) -> dict[str, object]:
 
 
 def command_of(best: TrainingWay, arguments: Sequence[str], flags: Flags, settings: RunOptions) -> str:
-    """Returns the command that trains in this way, with the options that the user has given.
+    """Returns the ``paceline run`` command for the configuration ``best``, with the options that the user has given.
 
-    For one process this is not ``python train.py``, which is slower than the trial: only workers keep freed memory.
+    Even for one process, the command is not ``python train.py``. That would be slower than the benchmark, because
+    paceline's workers configure malloc to reuse freed memory.
     """
     kept = {name: value for name, value in flags.items() if name not in (*SWITCHES, *ALL, "peer")}
     words = [word for name, value in kept.items() for word in ([flag(name)] if value is True else [flag(name), value])]
@@ -167,13 +170,15 @@ def command_of(best: TrainingWay, arguments: Sequence[str], flags: Flags, settin
 
 
 def options_of(best: TrainingWay, settings: RunOptions) -> dict[str, object]:
-    """Returns the options that make ``paceline run`` train in this way; None for one that need not be set."""
+    """Returns the options of ``paceline run`` for the configuration ``best``. An option that can be left out is
+    None."""
     job, cores = best.job, usable_cores()
     threads = None if job.threads == replace(job, threads=None).threads_at_home(cores, job.workers) else job.threads
     options: dict[str, object] = {"workers": job.workers, "threads": threads}
     for name, usual in (("servers", "0"), ("pace", "sync"), ("layout", "none")):
-        is_set = settings.sources[name] not in ("default", flag(name))  # by a variable or a file, which a flag replaces
+        # True if an environment variable or config file sets the option, so that a flag must override it
+        is_set = settings.sources[name] not in ("default", flag(name))
         options[name] = value if (value := str(getattr(job, name))) != usual or is_set else None
-    if job.batches_per_step:  # --audit alone would take it from the number of workers
+    if job.batches_per_step:  # set explicitly: with --audit, it would default to the number of workers
         options["batches_per_step"] = job.batches_per_step
     return options | {"split_batches": job.split_batches or None}

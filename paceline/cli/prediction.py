@@ -1,16 +1,20 @@
-"""Predicts how fast several equal machines train together at ``sync``, from a step on one machine and the network."""
+"""Predicts the speed of synchronous training on several equal machines, from one machine's measured step time and the
+speed of the network."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-_FORWARD = 1 / 3  # of the computing; a backward pass takes about twice as long as the forward pass
-_SLOWER = 1.15  # how much longer the slower of equally fast machines computes in a step (benchmarks/second_machine.py)
+_FORWARD = 1 / 3  # the forward pass's fraction of the compute time; the backward pass takes about twice as long
+# By chance, the slower of two equal machines computes this many times as long in a step as the average (measured by
+# benchmarks/second_machine.py)
+_SLOWER = 1.15
 
 
 @dataclass(frozen=True)
 class MeasuredStep:
-    """A measured step of one machine. ``computing_s``: the part in which a worker runs its model, as a mean."""
+    """The mean duration of a training step on one machine. ``computing_s``: the part of ``seconds`` that a worker
+    spends computing, as opposed to waiting or exchanging gradients."""
 
     seconds: float
     computing_s: float
@@ -18,11 +22,11 @@ class MeasuredStep:
 
 
 def step_of(step: MeasuredStep, machines: int, bytes_per_s: float, round_trip_s: float = 0.0) -> tuple[float, float]:
-    """Returns the shortest and the longest time in seconds that a step of several machines takes.
+    """Returns the best-case and worst-case duration, in seconds, of a step on several machines.
 
-    Machines send gradients while the backward pass computes others. How early the first are ready depends on the model:
-    at the earliest right after the forward pass, at the latest when all are. Only the longest time includes waiting for
-    the slower machine. ``bytes_per_s``: each way at once.
+    In the best case, sending gradients overlaps with the whole backward pass. In the worst case, sending begins after
+    the backward pass, and all machines wait for the slowest. ``bytes_per_s``: the bandwidth in each direction while
+    both directions are in use.
     """
     if machines == 1:
         return step.seconds, step.seconds

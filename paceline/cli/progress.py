@@ -1,7 +1,7 @@
 """Computes a run's progress: finished steps, loss, speed and remaining time. Prints nothing.
 
 ``RunProgress.add`` only adds to sums, since thousands of steps can end in a second. ``RunProgress.standing`` computes
-the speeds.
+the speeds, only when the progress line is drawn.
 """
 
 from __future__ import annotations
@@ -41,22 +41,24 @@ class ProgressLine:
 
 
 class RunProgress:
-    """The progress of a run: ``add`` is called after each step, ``look`` returns what to show."""
+    """Tracks a run's progress. ``add`` takes each step's metrics; ``standing`` returns the data to display."""
 
     def __init__(self, job: Job) -> None:
         self._epochs, self._last_step = job.epochs, job.steps
         self._steps_per_record = job.pace.local_steps if job.pace.averages_parameters else 1
-        self.parameters = 0  # of all models that the script has wrapped
+        self.parameters = 0  # total number of parameters of the models that the script passed to ``run.wrap``
         self._epoch, self._done = 1, 0
         self._epoch_steps: int | None = None
-        self._samples_done = 0  # in this epoch before a resume, until they are counted in ``_done``
+        # Samples of this epoch that were trained on before a resume; 0 once they are added to ``_done`` as steps
+        self._samples_done = 0
         self._time_s, self._step, self._samples, self._bytes = 0.0, 0, 0, 0
         self._loss, self._weight = 0.0, 0.0
         self.first_loss: float | None = None
         self._first_s, self._warm_s = 0.0, 0.0  # times when the first step and the last warm-up step ended
         self._records, self._steady_samples, self._worked_s, self._overhead_s = 0, 0, 0.0, 0.0
         self._values: dict[str, float | None] = {}
-        self._looks: deque[tuple[float, int, int]] = deque()  # (time, samples, steps) at calls of ``look``
+        # Recent (time, samples, steps) snapshots, for the mean speed
+        self._looks: deque[tuple[float, int, int]] = deque()
 
     def epoch_begins(self, record: Epoch) -> None:
         self._epoch, self._epoch_steps, self._done = record.epoch, record.steps, 0
@@ -74,7 +76,8 @@ class RunProgress:
             self._first_s = metric.time_s
             self._step = max(metric.step - self._steps_per_record, 0)  # above 0 if the run continues from a checkpoint
         self._done += metric.step - self._step
-        if self._samples_done and metric.samples:  # in steps of today's size: the number of workers may have changed
+        # Converts samples from before the resume to steps of the current size: the number of workers may have changed.
+        if self._samples_done and metric.samples:
             self._done += round(self._samples_done / metric.samples * (metric.step - self._step))
             self._samples_done = 0
         self._time_s, self._step = metric.time_s, metric.step
@@ -121,7 +124,8 @@ class RunProgress:
 
     @property
     def steady_step_s(self) -> float | None:
-        """The mean time between two records, at sync a step, after the first, slow ones."""
+        """The mean seconds between two lines of metrics (one step, with ``sync``) after the warm-up steps. None if no
+        later step has ended."""
         seconds, records = self._time_s - self._warm_s, self._records - WARM_UP_STEPS
         return seconds / records if records > 0 and seconds > 0 else None
 
@@ -131,7 +135,8 @@ class RunProgress:
         return self._overhead_s / self._worked_s if self._worked_s > 0 else 0.0
 
     def _steps_left(self, of_epoch: int) -> list[int]:
-        """Returns how many steps are left until --epochs and until --steps, if set. ``of_epoch``: in this epoch."""
+        """Returns the number of steps left until each limit that is set: --epochs and --steps. ``of_epoch``: the steps
+        left in the current epoch."""
         ends = []
         if self._epochs is not None and self._epoch_steps is not None:
             ends.append(of_epoch + max(self._epochs - self._epoch, 0) * self._epoch_steps)

@@ -30,7 +30,7 @@ LAST = "last"
 
 
 def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Summary] = run_here) -> int:
-    """Runs ``paceline resume``. ``engine``: the function that trains. Its parameter ``resume`` gets the checkpoint."""
+    """Runs ``paceline resume``. ``engine`` is the function that trains; it is called with ``resume=checkpoint``."""
     show, folder = show_flags(flags, os.environ), run_folder(flags)
     found = find_run(folder, arguments[0]) if arguments else _newest(folder)
     settings = resolve(flags, os.environ, str(found.directory / "config.toml"))
@@ -82,7 +82,8 @@ def directory_of(loaded: Loaded) -> Path:
 
 
 def announce(loaded: Loaded, console: Console, *, done: Job | None = None) -> None:
-    """Tells the user from where a run continues. ``done``: the run's settings if it had finished."""
+    """Prints the step and time of the checkpoint from which a run resumes. ``done``: the run's settings if the run had
+    already finished, else None."""
     for warning in loaded.warnings:
         console.say(f"warning: {warning}; the previous checkpoint is used instead")
     if done is not None:

@@ -82,8 +82,11 @@ def measure(job: Job, program: Script, engine: Engine, limit_s: Callable[[RunPro
 
 @dataclass(frozen=True)
 class ResultExtras:
-    """Additions to a run's result: ``parts`` for the printed line, ``keys`` for the object that ``--json`` prints,
-    ``why`` for the line below, which explains a low speed; "" leaves it out, None lets the summary decide."""
+    """Extra output for the end of a run.
+
+    ``parts`` are added to the printed result line, and ``keys`` to the output of ``--json``. ``why`` explains a low
+    speed on the next line: "" omits that line, and None derives it from the run's summary.
+    """
 
     parts: tuple[str, ...] = ()
     keys: Mapping[str, object] = field(default_factory=dict)
@@ -93,7 +96,7 @@ class ResultExtras:
 def run_script(arguments: Sequence[str], flags: Flags, engine: Engine = run_here) -> int:
     """Runs ``paceline run``. ``arguments``: the script and its arguments; if empty, --config must name the script."""
     if automatic(flags, os.environ):
-        from paceline.cli.auto import settled  # not at the top: imports this file
+        from paceline.cli.auto import settled  # imported here to avoid a circular import
 
         flags = settled(arguments, flags, engine)
     show, settings = show_flags(flags, os.environ), resolve(flags, os.environ)
@@ -157,8 +160,8 @@ def train_on_hosts(
 
 
 def _check_engine(job: Job, program: Script, settings: RunOptions) -> None:
-    """Raises UsageError for flags without effect in this run. Ignores environment variables: other runs may need
-    them."""
+    """Raises UsageError for command-line flags that have no effect in this run. The same options are tolerated in
+    environment variables, which may be set for other runs."""
     if job.engine == "torchrun":
         raise UsageError(
             "paceline run cannot start torchrun: start the script with torchrun instead",

@@ -145,7 +145,7 @@ def _details(run: RunFiles) -> list[tuple[str, str]]:
 
 
 def _step(run: RunFiles) -> str:
-    """Returns what a step consists of, with ``--batches-per-step``; else ""."""
+    """Returns text such as ``4 batches per step`` for a run with ``--batches-per-step``; else ""."""
     batches, audit = run.setting("batches_per_step"), run.setting("audit")
     return step_text(batches, audit if isinstance(audit, float) else 0.0) if isinstance(batches, int) else ""
 

@@ -37,7 +37,8 @@ def words_of(program: Script) -> set[str]:
 
 
 def words_by_file(program: Script) -> dict[Path, set[str]]:
-    """Returns the files of ``words_of``, with their strings and names as they are written there."""
+    """Maps the script's file, and each module that it imports from its own folder, to the string constants, parameter
+    names and annotated names in that file."""
     main = file_of(program)
     if main is None:
         return {}

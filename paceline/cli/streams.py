@@ -11,7 +11,7 @@ _GONE = (errno.EPIPE, errno.EIO)  # the reader of a pipe has ended, as after `| 
 
 
 class SilentStream(io.TextIOWrapper):
-    """A stream that raises no error if it cannot be written. The rest then goes to /dev/null."""
+    """A text stream that raises no error if a write fails. All later output then goes to /dev/null."""
 
     def write(self, text: str) -> int:
         try:
@@ -36,7 +36,7 @@ class SilentStream(io.TextIOWrapper):
 
 
 def open_closed() -> None:
-    """Opens /dev/null in place of closed standard streams, so that no other file gets their numbers."""
+    """Opens /dev/null in place of closed standard streams, so that no other file gets file descriptor 0, 1 or 2."""
     while (opened := os.open(os.devnull, os.O_RDWR)) <= 2:
         os.set_inheritable(opened, True)
     os.close(opened)
@@ -46,7 +46,8 @@ def open_closed() -> None:
 
 
 def outlive() -> None:
-    """Makes standard output and error streams that a training outlives."""
+    """Replaces stdout and stderr by streams that ignore write errors, so training survives a closed pipe or
+    terminal."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         if isinstance(stream, io.TextIOWrapper):

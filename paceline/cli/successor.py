@@ -1,4 +1,5 @@
-"""The coordinator that continues a run of ``--hosts`` after the machine of the last one is lost. A hand starts it."""
+"""The replacement coordinator process of a ``--hosts`` run. When the machine that coordinates the run is lost, the
+agent process on another machine starts this module to continue the training."""
 
 from __future__ import annotations
 
@@ -28,8 +29,11 @@ from paceline.run_lock import hand_folder
 
 
 def main(parent: int, line: int, worker: int) -> NoReturn:
-    """Trains, and exits with the run's exit code. ``line``, ``worker``: file descriptors of the sockets to the hand
-    ``parent``, and to the worker that saves the last step."""
+    """Continues the run as its new coordinator, and exits with the run's exit code.
+
+    ``parent``: the PID of the agent process that started this one. ``line``: the file descriptor of a socket to that
+    agent. ``worker``: that of a socket to the surviving worker, which saves the last step as a checkpoint.
+    """
     die_with(parent)
     told = msgspec.json.decode(sys.stdin.buffer.read(), type=Takeover)
     order, to_hand = told.order, HandLine(socket.socket(fileno=line))
@@ -49,5 +53,6 @@ def main(parent: int, line: int, worker: int) -> NoReturn:
         news = f"{lost} is lost; {own.name} continues {where} with {workers}"
         return run.run(resume, watch, f"{news}: {why}" if why and job.pace.averages_gradients else news)
 
-    begun = replace(decode_job(order.job), workers=len(there), track=None)  # this machine may have no login
+    # No experiment tracker: this machine may not be logged in to it
+    begun = replace(decode_job(order.job), workers=len(there), track=None)
     sys.exit(train(begun, Script(Path(own.script), own.args), ShowFlags(), engine))

@@ -17,11 +17,11 @@ from paceline.engine.process.script_trial import trial
 from paceline.errors import ConfigError, Interrupted, PacelineError
 from paceline.layouts.process_memory import peak_below
 
-TRIAL_S = 3.0  # how long to train in each way
-LONGEST_S = 30.0  # how long to train if the script is too slow to finish its warm-up steps in TRIAL_S
+TRIAL_S = 3.0  # seconds for which each configuration is benchmarked
+LONGEST_S = 30.0  # seconds to keep training if the script is too slow to finish its warm-up steps in the usual time
 START_S = 4.0  # rough time until a script's first step
-_LOOK_S = 0.5  # time between two looks at the processes
-_LEAST_S = 1.0  # what the cores do in a shorter time says little
+_LOOK_S = 0.5  # seconds between two readings of CPU time and energy
+_LEAST_S = 1.0  # over fewer seconds than this, CPU time and energy are too noisy to report
 
 
 class _Look(NamedTuple):
@@ -31,16 +31,17 @@ class _Look(NamedTuple):
 
 
 def measured(way: TrainingWay, program: Script, engine: Engine) -> TrainingWay:
-    """Trains in this way for a few seconds. Returns the way with what was measured, or with the failure. Raises
-    Interrupted."""
-    began, meter, looks = Usage.now(), EnergyMeter(), list[_Look]()  # the first and the newest look at the processes
+    """Benchmarks one training configuration for a few seconds. Returns a copy of ``way`` with the measurements, or with
+    the error if training failed. Raises Interrupted."""
+    # ``looks`` holds the first and the latest reading of CPU time, energy and memory
+    began, meter, looks = Usage.now(), EnergyMeter(), list[_Look]()
 
     def limit_s(progress: RunProgress) -> float:
         if progress.steady_samples_per_s is None:
             return LONGEST_S
         is_last = progress.seconds > TRIAL_S
         if not looks or is_last or time.monotonic() > looks[-1].usage.at_s + _LOOK_S:
-            # Measured only twice, as it takes a core 30 ms for 1 GB.
+            # Memory is read only at the first and the last reading, because that costs 30 ms of CPU time per GB.
             memory_bytes = peak_below() if not looks or is_last else looks[-1].memory_bytes
             looks[1:] = [_Look(Usage.now(), meter.joules(), memory_bytes)]
         return TRIAL_S

@@ -1,4 +1,4 @@
-"""Decides which ways to train ``paceline plan`` tries, and which of the measured ways is the best. Measures nothing."""
+"""Decides which training configurations ``paceline plan`` benchmarks, and picks the best. Measures nothing itself."""
 
 from __future__ import annotations
 
@@ -14,22 +14,23 @@ from paceline.paces import MAX_WORKERS, Async, Sync
 
 CLEAR_GAIN = 1.1  # recommend more processes only for at least this speedup
 STALE_GAIN = 1.2  # recommend async instead of sync only from this speedup on: stale gradients slow down learning
-LARGEST_GAIN = 1.2  # a speedup over one thread that is larger than this times the number of cores is a wrong figure
+LARGEST_GAIN = 1.2  # a speedup over one thread of more than this factor per core must be a measurement error
 ALL = ("workers", "servers", "pace", "layout", "threads", "split_batches")  # the options that `paceline plan` chooses
-MOST_STAGES = 4  # of a layout that is tried: models have few layers that take equally long
+MOST_STAGES = 4  # the most pipeline stages to try: few models split evenly into more
 _NO_MEMORY = re.compile(r"out of memory|MemoryError|allocate memory|memory runs out", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
 class TrainingWay:
-    """One way to train, and what its trial has measured. ``samples_per_s`` is None if the script ended too early."""
+    """One training configuration, and the results of its benchmark. ``samples_per_s`` is None if the script ended too
+    early to be measured."""
 
     name: str
     job: Job
     samples_per_s: float | None = None
-    memory_bytes: int | None = None  # the peak of all processes together, without mapped files such as libraries
-    cpu_s: float | None = None  # for 1,000 samples, as energy_j
-    energy_j: float | None = None  # None if the machine does not tell it
+    memory_bytes: int | None = None  # peak memory of all processes, without mapped files such as libraries
+    cpu_s: float | None = None  # CPU seconds per 1,000 samples
+    energy_j: float | None = None  # joules per 1,000 samples; None if the machine does not report energy
     step: MeasuredStep | None = None
     others: float = 0.0  # number of cores that other programs used, 0 if they did not slow down the trial
     failure: PacelineError | None = None
@@ -45,8 +46,11 @@ class TrainingWay:
 
 
 def first_ways(job: Job, cores: int, options: Collection[str] = ALL) -> list[TrainingWay]:
-    """Returns the ways to try first: one process with one thread, and with a thread for each core. If ``options`` leave
-    the number of workers as it is, returns the paces to try with it."""
+    """Returns the configurations to benchmark first: one process with one thread, and one with a thread per core.
+
+    ``options`` names the settings that may vary. If it lacks "workers", returns the synchronization modes to try with
+    the job's number of workers instead.
+    """
     plain = replace(
         job, audit=0.0, workers=1, servers=0, max_workers=None, max_servers=None, min_workers=None, pace=Sync(),
         assign=None, layout="none", restarts=0, steps=None, epochs=None, until_loss=None, patience=None,
@@ -61,10 +65,10 @@ def first_ways(job: Job, cores: int, options: Collection[str] = ALL) -> list[Tra
 def with_several(
     alone: TrainingWay, threads: int | None, most: int, free_bytes: int, options: Collection[str] = ALL
 ) -> list[TrainingWay]:
-    """Returns the ways with several processes, by what the trial of one process has shown.
+    """Returns the multi-process configurations to benchmark, given the single-process result ``alone``.
 
-    ``most``: the number of workers that have a core, or a GPU, of their own. If there is no memory for a model in each
-    of them, a way with the model's layers over several processes is added.
+    ``most``: the number of workers that can each have their own core or GPU. If memory is too small for that many
+    copies of the model, a pipeline-parallel configuration is added.
     """
     needed = alone.memory_bytes or 0
     count = max(min(most, MAX_WORKERS), 2)
@@ -90,7 +94,8 @@ def with_several(
 def with_same_result(
     alone: TrainingWay, audit: float, most: int, free_bytes: int, options: Collection[str] = ALL
 ) -> list[TrainingWay]:
-    """As ``with_several``, for ``--batches-per-step``: the ways differ only in their workers and servers."""
+    """Returns the multi-process configurations to benchmark with ``--batches-per-step``. They differ only in their
+    numbers of workers and servers, so all train the same weights."""
     if alone.job.batches_per_step == 1 and not audit:
         return []
     most = min(most, alone.job.batches_per_step or most)
@@ -111,14 +116,14 @@ def is_wrong(way: TrainingWay, first: TrainingWay, cores: int) -> bool:
 
 
 def choose(found: Sequence[TrainingWay]) -> tuple[TrainingWay, str]:
-    """Returns the recommended way, and the reason. Raises ConfigError if no speed could be measured."""
+    """Returns the recommended configuration, and the reason. Raises ConfigError if no speed could be measured."""
     if not any(way.speed for way in found):
         raise ConfigError(
             "the script trained too few steps to measure its speed",
             fix="call run.wrap in the script, and let the script train for more steps",
         )
     single = [way for way in found if way.job.processes == 1]
-    alone = [found[0], *single][-1]  # with all threads, as `python train.py` has
+    alone = [found[0], *single][-1]  # the baseline: one process with all threads, like `python train.py`
     if single and single[0].speed > CLEAR_GAIN * alone.speed:
         alone = single[0]
     best, split = alone, split_way(found)
@@ -143,7 +148,8 @@ def choose(found: Sequence[TrainingWay]) -> tuple[TrainingWay, str]:
 
 
 def choose_audited(found: Sequence[TrainingWay]) -> tuple[TrainingWay, str]:
-    """As ``choose``, but never returns one worker, which nobody could audit."""
+    """Returns the recommended configuration with at least 2 workers, and the reason. ``--audit`` needs a second worker
+    to recompute gradients. Raises ConfigError if no such configuration has trained."""
     best, why = choose(found)
     if best.job.workers > 1:
         return best, why
@@ -154,7 +160,8 @@ def choose_audited(found: Sequence[TrainingWay]) -> tuple[TrainingWay, str]:
 
 
 def split_way(found: Sequence[TrainingWay]) -> TrainingWay | None:
-    """Returns the way that divides the script's batches, if others do not."""
+    """Returns the configuration that tries ``--split-batches``. None if there is none, or if the user has set that
+    option for all configurations."""
     return next((way for way in found if way.job.split_batches > found[0].job.split_batches), None)
 
 

@@ -1,10 +1,10 @@
 """The interface of codecs, which compress gradients, and the list of all codecs.
 
-    gradient + last step's encoding error --encode--> bytes --link--> decode --> average
-                     ^------- this step's encoding error (``Feedback``)
+    gradient + last step's encoding error --encode--> bytes --network--> decode --> average
+                        ^------- this step's encoding error (``Feedback``)
 
-So no part of a gradient is lost, only delayed. The encoded size depends only on the number of values, so buffers are
-allocated once, and received lengths are checked.
+With this error feedback, no part of a gradient is lost, only delayed. The encoded size depends only on the number of
+values, so buffers are allocated once, and received lengths are checked.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import torch
 
 
 class Codec(ABC):
-    """Encodes flat, contiguous float32 values on the CPU. ``data`` is contiguous uint8 of ``size_bytes``."""
+    """Compresses flat, contiguous float32 ``values`` on the CPU to ``data``: contiguous uint8 [size_bytes(count)]."""
 
     @abstractmethod
     def size_bytes(self, count: int) -> int: ...
@@ -39,7 +39,7 @@ class Codec(ABC):
 
 
 class Bf16(Codec):
-    """The upper half of each float32 value, rounded: half the bytes, and 8 bits of precision."""
+    """Rounds float32 values to bfloat16: half the bytes, and 8 bits of precision."""
 
     def size_bytes(self, count: int) -> int:
         return 2 * count
@@ -52,10 +52,10 @@ class Bf16(Codec):
 
 
 class Feedback:
-    """Encodes ``count`` float32 values of each gradient to ``data``, and adds the encoding error to the next gradient.
+    """Compresses gradients of ``count`` float32 values to ``data``, and adds the encoding error to the next gradient.
 
-    A gradient may be encoded several times before its step is applied, or the step may be dropped. So the error is kept
-    only after ``settle``.
+    A gradient may be encoded several times before its step is applied, or the step may be dropped. So the error is
+    carried over only after a call of ``applied``.
     """
 
     def __init__(self, codec: Codec, count: int) -> None:

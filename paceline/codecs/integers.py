@@ -2,9 +2,9 @@
 
     scales of all blocks, float32 | integers of the first block | of the second ...
 
-int8 and int4 have equal steps up to the block's largest magnitude, so the error is at most half a step. int2 stores the
-sign, and whether the magnitude is small or large: 0.65 or 3.2 times the block's mean magnitude. With magnitudes
-for normally distributed values, int2 added three times as much to the loss (docs/design/gradient-exchange.md).
+int8 and int4 quantize uniformly up to the block's largest magnitude. int2 stores the sign, and whether the magnitude is
+small or large: 0.65 or 3.2 times the block's mean magnitude. Levels chosen for normally distributed values raised the
+loss three times as much (docs/design/gradient-exchange.md).
 """
 
 from __future__ import annotations
@@ -39,8 +39,9 @@ native = _load()
 
 
 class Integers(Codec):
-    """Encodes each value in ``bits`` bits. Neighbouring values are in neighbouring bytes, which is faster: with 4 bits,
-    a byte has a value of the block's first half, and one of its second half."""
+    """Quantizes each value to ``bits`` bits. For speed, neighbouring values go to neighbouring bytes: with 4 bits, a
+    byte holds one value from the first half of a block, and one from the second half.
+    """
 
     bits: ClassVar[int]
 
@@ -132,7 +133,7 @@ class Int4(_Steps):
 
 
 class Int2(Integers):
-    """The lower bit is 1 if the value is positive, the upper bit if its magnitude is large."""
+    """Two bits per value: the lower bit is 1 if the value is positive, the upper bit if its magnitude is large."""
 
     bits = 2
 

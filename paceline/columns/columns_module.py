@@ -1,4 +1,4 @@
-"""A module that looks up rows of a table, and passes them through a net."""
+"""``Columns``: a module that looks up rows of a data table by key, and passes their features through a sub-model."""
 
 from __future__ import annotations
 
@@ -16,15 +16,17 @@ OPEN, PSI = "open", "psi"
 
 
 class Columns(nn.Module):
-    """Looks up rows of a table, and passes them through ``net``.
+    """Looks up rows of a table, and passes their features through the sub-model ``net``.
 
     ``keys``: the columns that identify a row, such as ``(airport, hour)``. ``features``: a tensor or array whose first
-    dimension is the rows. Both may be data frames of pandas or polars. ``match``: ``open``, or ``psi`` for private
-    matching between two owners. For keys that the table does not have, the output is a learned vector, ``unknown``.
+    dimension is the rows. Both may be data frames of pandas or polars. ``match``: ``open`` compares keys in the clear;
+    ``psi`` uses private set intersection, for tables of two data owners. For keys that the table does not have, the
+    output is a learned vector, ``unknown``.
     """
 
     def __init__(self, *, keys: Any, features: Any, net: nn.Module, match: str = OPEN) -> None:
-        """Raises ConfigError if two rows have the same key, or if keys, features and net do not fit each other."""
+        """Raises ConfigError if two rows have the same key, if ``keys`` and ``features`` differ in length, or if
+        ``net`` cannot take the features as input."""
         super().__init__()
         if match not in (OPEN, PSI):
             raise ConfigError(f"match is {match!r}; it must be {OPEN!r} or {PSI!r}", fix=f"match={OPEN!r}")
@@ -70,7 +72,7 @@ class Columns(nn.Module):
         values = self._table.features[used.clamp(min=0).cpu()].to(self.unknown.device)
         is_there = (used >= 0).view(-1, *[1] * self.unknown.dim())
         activations: Tensor = torch.where(is_there, self.net(values), self.unknown)
-        return activations.index_select(0, places)  # backward takes up to 3 times as long for ``activations[places]``
+        return activations.index_select(0, places)  # up to 3 times faster in backward than ``activations[places]``
 
 
 def say(text: str) -> None:
@@ -94,7 +96,7 @@ def _numbers(frame: Any) -> Any:
         values = frame.to_numpy().astype("float32")
     except (TypeError, ValueError) as error:
         raise ConfigError(
-            f"the features hold what is no number: {error}",
+            f"the features have a value that is not a number: {error}",
             fix="paceline.Table(frame).fit(NUMBERS, categories=[...]) converts texts and missing values",
         ) from None
     if (missing := values != values).any():

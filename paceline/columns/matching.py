@@ -27,15 +27,16 @@ _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct",
 
 @dataclass(frozen=True)
 class Match:
-    places: NDArray[np.int64]  # for each distinct value, the index of the equal value in the other table, or -1
+    places: NDArray[np.int64]  # for each distinct value, the index of the equal value in the other table; -1 if none
     told: str  # a message to the user if types or spellings differ, or if no value matched; else ""
 
 
 def match_values(mine: Distinct, theirs: Distinct, column: str, name: str) -> Match:
-    """Looks up the values of ``mine`` in ``theirs``: first by strict comparison, then as texts, numbers or times.
+    """Looks up each value of the column ``mine`` in another table's column ``theirs``. Compares first exactly, then as
+    texts, numbers or times.
 
     Skips a comparison that makes two values of ``theirs`` equal: if "007" and "7" both occur, neither is read as a
-    number. ``column`` and ``name``, the other table's name, appear in messages.
+    number. ``column`` and ``name`` name the column and the other table in messages.
     """
     places = np.full(len(mine.values), -1, np.int64)
     if not mine.values or not theirs.values:
@@ -71,7 +72,8 @@ def shown(column: Distinct, place: int) -> str:
 
 
 def _smallest(column: Distinct) -> list[int]:
-    """Returns the indices of the two smallest values. The first two would show how another owner's table begins."""
+    """Returns the indices of the column's two smallest values, as examples for a message. Showing the first two values
+    instead would reveal the row order of another data owner's table."""
     return heapq.nsmallest(2, range(len(column.values)), key=column.values.__getitem__)
 
 
@@ -85,7 +87,8 @@ def folded(text: str) -> str:
 
 
 def _readings(mine: Distinct, theirs: Distinct) -> list[tuple[str, Callable[[Distinct], list[Any]]]]:
-    """Returns the ways to compare the columns, the strictest first, as (name for the user, function)."""
+    """Returns the conversions under which the two columns are compared, the strictest first. Each is a pair:
+    (description for the user, function that converts a column's values)."""
     kinds = {mine.kind, theirs.kind}
     if kinds == {"text"}:
         loose = ("without letter case and spaces", lambda column: [folded(value) for value in column.values])
@@ -142,7 +145,7 @@ def number(text: str) -> int | float | None:
 def times(texts: Sequence[str]) -> list[int | None]:
     """Returns microseconds since 1970 in UTC for each text; None if it is not a date. Times without a zone are UTC.
 
-    01/02/2024 gives None if no other text shows whether the day or the month comes first.
+    An ambiguous date such as 01/02/2024 gives None, unless another text shows whether the day or the month comes first.
     """
     try:
         found: list[datetime | None] = [_iso(text) for text in texts]
@@ -155,13 +158,13 @@ def times(texts: Sequence[str]) -> list[int | None]:
 
 
 def _iso(text: str) -> datetime:
-    if len(text) < 10 or text[4] != "-":  # fromisoformat also accepts 20240131, which is a number here
+    if len(text) < 10 or text[4] != "-":  # ``fromisoformat`` would read 20240131 as a date; treat it as a number
         raise ValueError(text)
     return in_utc(datetime.fromisoformat(text))
 
 
 def _is_short(match: re.Match[str]) -> bool:
-    """True for 31/01/2024, False for 2024/01/31."""
+    """True if the date begins with the day or month (31/01/2024); False if with the year (2024/01/31)."""
     return match["a"] is not None and len(match["a"]) < 3
 
 

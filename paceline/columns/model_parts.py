@@ -1,8 +1,9 @@
-"""Files with the parameters that a data owner's process has trained in another owner's run.
+"""Saves and loads the parameters that a data owner trains for its own table while it takes part in a run that somebody
+else has started.
 
-The other owner's saved weights contain only the *mark* of such a file: a keyed hash of its content. Each safetensors
-file is named after the run and the mark. The process cannot know which weights the other owner still has, so it
-deletes a file only if no run has used the file for a year.
+The weights that the run saves do not contain these parameters, only the ID of their safetensors file (``mark``, a keyed
+hash of the content). Each file is named after the run and the ID. The data owner cannot know which saved weights still
+refer to a file, so it deletes a file only if no run has used the file for a year.
 """
 
 from __future__ import annotations
@@ -32,14 +33,18 @@ _UNUSED_S = 365 * 24 * 3600
 
 
 class ModelParts:
-    """Saved parameters in ``folder``. A file's ID is a keyed hash, which reveals nothing about the parameters."""
+    """The parameter files that a data owner keeps in ``folder``. A file's ID is a hash of its content, keyed with
+    ``secret``, so the ID reveals nothing about the parameters."""
 
     def __init__(self, folder: Path, secret: bytes) -> None:
         self.folder, self._secret = folder, secret
 
     def keep(self, run: str, tensors: Mapping[str, Tensor], scalings: Sequence[SavedScaling] = ()) -> bytes:
-        """Saves the parameters in a file, unless an equal file exists. Returns the file's ID. ``run``: the run's name,
-        which another owner may have chosen. ``scalings``: of the table's columns. Raises HostError."""
+        """Saves the parameters in a file, unless an equal file exists. Returns the file's ID. Raises HostError.
+
+        ``run``: the run's name, which is untrusted because another data owner may have chosen it. ``scalings``: how the
+        table's columns were normalized; saved in the same file.
+        """
         group = {
             name: safetensors.Tensor(dtype_name(tensor.dtype, name), tuple(tensor.shape), as_bytes(tensor.cpu()))
             for name, tensor in tensors.items()
@@ -50,7 +55,7 @@ class ModelParts:
             seal.update(piece)
         mark = seal.digest()
         if (known := self._path(mark)) is not None:
-            os.utime(known)  # updates the file's time, as unused files are deleted
+            os.utime(known)  # marks the file as used now, so that ``delete_unused`` keeps it
             return mark
         path = self.folder / f"{re.sub(r'[^A-Za-z0-9_-]', '_', run)[:100]}-{mark.hex()}.safetensors"
         part = path.with_suffix(f".{os.getpid()}.part")
@@ -64,7 +69,8 @@ class ModelParts:
         return mark
 
     def find(self, mark: bytes) -> SavedPart:
-        """Returns the saved parameters with this ID. Raises ConfigError if there is no such file."""
+        """Returns the saved parameters of the file whose ID is ``mark``. Raises ConfigError if there is no such
+        file."""
         path = self._path(mark)
         if path is None:
             raise ConfigError(
@@ -73,7 +79,7 @@ class ModelParts:
                 fix="run paceline join in the same folder as in training, or train the model again",
             )
         try:
-            os.utime(path)  # updates the file's time, as unused files are deleted
+            os.utime(path)  # marks the file as used now, so that ``delete_unused`` keeps it
             tensors = safetensors.parse(path.name, memoryview(path.read_bytes()))
             return SavedPart(tensors, read_scalings(path).get("", []))
         except (OSError, safetensors.Unusable) as error:
@@ -84,7 +90,7 @@ class ModelParts:
 
 
 def delete_unused(folder: Path) -> None:
-    """Deletes saved parameters and states that no run has used for a year, from a process's ``folder``."""
+    """Deletes the parameter files and training states in ``folder`` that no run has used for a year."""
     for path in folder.glob("*/*"):
         with suppress(FileNotFoundError):  # another process may have deleted the file already
             if path.stat().st_mtime < time.time() - _UNUSED_S:

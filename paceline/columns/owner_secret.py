@@ -1,5 +1,6 @@
-"""The secret of an owner whose table takes part in another owner's run. Row numbers and the net's initial weights are
-computed from the secret: they are the same after a restart, and the other owner cannot compute them."""
+"""The random secret of a data owner who contributes a table to somebody else's run. The row IDs that the run sees and
+the initial weights of the table's sub-model are derived from this secret. So they are the same after a restart, and the
+run's owner cannot compute them."""
 
 from __future__ import annotations
 
@@ -43,22 +44,24 @@ def own_secret(folder: Path) -> bytes:
 
 
 class RowNumbers:
-    """Gives each of ``count`` rows a random number, always the same in the same ``run``. Another owner sees these
-    numbers, not the row positions, which could reveal a secret: the table may be sorted by a column such as debt."""
+    """A secret permutation that gives each of ``count`` rows a random ID, always the same for the same ``run``. Other
+    data owners see only these IDs. The real row positions could leak data: the table may be sorted by a column such as
+    debt."""
 
     def __init__(self, count: int, secret: bytes, run: str) -> None:
-        # The generators of torch and numpy are not secure: their next numbers can be computed from earlier numbers.
+        # Uses SHAKE-256 because the RNGs of torch and numpy are predictable: later outputs can be computed from earlier
+        # ones.
         stream = hashlib.shake_256(secret + run.encode()).digest(8 * count)
         self._places = torch.from_numpy(np.argsort(np.frombuffer(stream, np.uint64), kind="stable"))
         self._numbers = torch.empty_like(self._places)
         self._numbers[self._places] = torch.arange(count)
 
     def numbers_of(self, places: Tensor) -> Tensor:
-        """Converts row positions in the table to the random numbers that the other owner sees; -1 stays -1."""
+        """Converts row positions in the table to the random row IDs that other data owners see; -1 stays -1."""
         return _looked_up(self._numbers, places)
 
     def places(self, numbers: Tensor) -> Tensor:
-        """Converts the random numbers back to row positions; -1 stays -1. Raises IndexError for unknown numbers."""
+        """Converts random row IDs back to row positions; -1 stays -1. Raises IndexError for an unknown ID."""
         return _looked_up(self._places, numbers)
 
 

@@ -1,8 +1,8 @@
-"""Trains the net of one table for all workers, in a separate process: the *table's process*.
+"""Trains the sub-model of one data table for all workers, in a separate process: the *table's process*.
 
-Messages from one worker arrive in order, but messages from two workers do not. So each worker reports *step n* after
-optimizer step n, and names the workers whose gradients were averaged. A new worker also reports the last
-step, as the workers that did that step may have died before they reported it. The rules:
+Messages from one worker arrive in order, but messages from two workers do not. So after optimizer step n each worker
+sends a STEP message that names the workers whose gradients were averaged. A new worker also reports the last step, as
+the workers that did that step may have died before they reported it. The rules:
 
 1. The table's process does step n when every living worker whose gradient is averaged has reported step n.
 2. The table's process does not wait for dead workers. If a dead worker had sent its gradient, the average includes it.
@@ -42,7 +42,7 @@ T = TypeVar("T")
 
 
 class Party:
-    """Runs and trains the net of one table for all workers, in the table's process."""
+    """Runs and trains the sub-model of one data table for all workers. Lives in the process that holds the table."""
 
     def __init__(
         self,
@@ -51,9 +51,9 @@ class Party:
         folder: Path,  # where this process saves its state
         *,
         seed: int = 0,  # seeds dropout and other random operations in forward passes
-        secret: bytes = b"",  # the key to random row numbers and file IDs; empty if the workers have the same owner
-        start_s: float = 0.0,  # how long this process took to read the table and create the net
-        rebuild: Callable[[Sequence[SavedScaling]], Columns] | None = None,  # creates the module, given column scalings
+        secret: bytes = b"",  # key for row IDs and file IDs; empty if table and workers have the same owner
+        start_s: float = 0.0,  # seconds that this process took to read the table and build the sub-model
+        rebuild: Callable[[Sequence[SavedScaling]], Columns] | None = None,  # rebuilds the module with given scalings
     ) -> None:
         self.name, self._folder = name, folder
         self._seed, self._secret, self.is_private, self.start_s = seed, secret, bool(secret), start_s
@@ -62,12 +62,12 @@ class Party:
         self._parts = ModelParts(folder / "parts", secret)
         self._optimizer: optim.Optimizer | None = None
         self._told: party_orders.PartyOptimizer | None = None
-        self._reported: dict[int, int] = {}  # living worker -> number of the last optimizer step that it has reported
-        self._next = party_orders.PartyStep(-1, {})  # the STEP message with the highest number so far
-        self._loaded = b""  # the settings that the optimizer uses now, encoded
-        self._settings: dict[int, bytes] = {}  # worker -> the optimizer settings that it sent last
+        self._reported: dict[int, int] = {}  # live worker's rank -> the last optimizer step that it has reported
+        self._next = party_orders.PartyStep(-1, {})  # the newest optimizer step that any worker has reported
+        self._loaded = b""  # the encoded hyperparameters that the optimizer uses now
+        self._settings: dict[int, bytes] = {}  # worker's rank -> the encoded hyperparameters that it sent last
         self._gradients: dict[int, list[Tensor | None]] = {}
-        self._computed: dict[tuple[int, int], Tensor] = {}  # (worker, number of its COMPUTE message) -> activations
+        self._computed: dict[tuple[int, int], Tensor] = {}  # (worker's rank, request ID) -> activations, for backward
         self.steps = -1
         self._use(columns)
 
@@ -78,7 +78,8 @@ class Party:
         self._modules = [module for _, module in columns.named_modules()]
 
     def _scale_by(self, scalings: Sequence[SavedScaling]) -> None:
-        """Creates the net again if its saved parameters were trained with other column scalings."""
+        """Rebuilds the sub-model and its optimizer if ``scalings``, the column normalization that saved parameters were
+        trained with, differs from the current normalization."""
         if not scalings or scalings == self._columns.scalings or self._rebuild is None:
             return
         self._use(self._rebuild(scalings))
@@ -134,7 +135,11 @@ class Party:
         self._step_if_possible()
 
     def can(self, note: TensorNote, first: Mapping[int, TensorNote]) -> bool:
-        """True if this message can be handled now. ``first``: worker -> the oldest message that is not yet handled."""
+        """True if the message ``note`` can be handled now. A message waits until the optimizer step that precedes it is
+        done. A request for the gradient norm also waits until all live workers of the step have sent theirs.
+
+        ``first``: worker's rank -> its oldest message that is not yet handled.
+        """
         if note.after > self.steps:
             return False
         if note.order != party_orders.NORM:
@@ -161,7 +166,7 @@ class Party:
             case party_orders.BEGIN:
                 self._begin(worker, _read(note, int))
             case party_orders.ROWS:
-                if self._columns.match == PSI:  # answering ROWS would reveal which of these keys the table has
+                if self._columns.match == PSI:  # a plain-text lookup would reveal which of the keys the table has
                     raise ConfigError(f"{self.name} matches keys in private only")
                 found = self._columns.find(Keys.from_tensors(_read(note, party_orders.AskedRows).kinds, tensors))
                 return party_orders.PartyNotice(found.told), [self._numbered(torch.from_numpy(found.rows))]
@@ -196,10 +201,11 @@ class Party:
         return None, []
 
     def _numbered(self, places: Tensor) -> Tensor:
-        """Converts row positions to the numbers that workers see: random ones if the workers have another owner."""
+        """Converts row positions to the row IDs that workers see. The IDs are shuffled if the table belongs to another
+        data owner than the workers; otherwise they equal the positions."""
         return places if self._numbers is None else self._numbers.numbers_of(places)
 
-    # --- a batch ---
+    # --- forward and backward pass ---
 
     def _compute(self, worker: int, note: TensorNote, rows: Tensor) -> Tensor:
         told = _read(note, party_orders.Compute)
@@ -226,7 +232,7 @@ class Party:
         self._settings[worker] = told.settings or self._settings.get(worker, b"")
         activations = self._computed.get((worker, told.call))
         if activations is None:
-            return  # this process replaces a lost process, which has already used this gradient
+            return  # a crashed predecessor of this process ran the forward pass, and has applied this gradient
         parameters = list(self._parameters.values())
         before = self._gradients.get(worker) or [None] * len(parameters)
         for parameter, kept, is_fresh in zip(parameters, before, note.fresh, strict=True):
@@ -236,7 +242,7 @@ class Party:
         for parameter in parameters:
             parameter.grad = None
 
-    # --- a step of all workers ---
+    # --- the optimizer step ---
 
     def _begin(self, worker: int, number: int) -> None:
         if self.steps < 0:
@@ -285,7 +291,8 @@ class Party:
         return float(torch.linalg.vector_norm(torch.tensor([0.0, *norms], dtype=torch.float64), norm.order))
 
     def _make_optimizer(self, told: party_orders.PartyOptimizer) -> None:
-        """Creates an optimizer like the script's for this process's parameters, when the first worker asks for it."""
+        """Creates the optimizer for the sub-model's parameters, with the class and hyperparameters of the optimizer in
+        the user's script. Does nothing if another worker has already requested it."""
         if self._optimizer is not None:
             return
         kind = _shipped(told.path) if self.is_private else optimizers.find_class(told.path)
@@ -309,7 +316,7 @@ class Party:
             dtypes, device = [parameter.dtype for parameter in group["params"]], self._columns.unknown.device
             group["fused"] = optimizers.choose_fused(type(optimizer), group, dtypes, device)
 
-    # --- its state ---
+    # --- reading, saving and restoring parameters and optimizer state ---
 
     def _find(self, worker: int, which: tensor_commands.Which) -> Tensor:
         if not which.gradient:
@@ -335,7 +342,7 @@ class Party:
         self._restore(state)
 
     def _save(self) -> None:
-        # Writes the whole state after each optimizer step, which takes 0.3 ms for a small net.
+        # Writes the whole state after each optimizer step, which takes 0.3 ms for a small sub-model.
         self._saved.write(self.steps, self._state())
 
     def _state(self) -> dict[str, Any]:
@@ -374,7 +381,8 @@ def _wants(tensor: Tensor) -> bool | None:
 
 
 def _shipped(path: str) -> type:
-    """Returns a class of ``torch.optim``. Raises ConfigError for any other class, without importing that class."""
+    """Returns the ``torch.optim`` class that ``path`` ("module:name") names. Raises ConfigError for a class from any
+    other module, without importing that module."""
     module, _, name = path.partition(":")
     found = getattr(optim, name, None) if module.startswith("torch.optim.") else None
     if not isinstance(found, type):
@@ -391,4 +399,4 @@ def _packed(data: bytes) -> Tensor:
 
 def _unpacked(tensor: Tensor) -> bytes:
     data = tensor.numpy().tobytes()
-    return data[4 : 4 + int.from_bytes(data[:4], "little")]  # 4 bytes with the length, the data, perhaps zeros
+    return data[4 : 4 + int.from_bytes(data[:4], "little")]  # layout: 4-byte length, the data, optional zero padding

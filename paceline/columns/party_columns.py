@@ -1,4 +1,5 @@
-"""A module in a worker's model whose net runs in the table's process. The parameters take no memory in the worker."""
+"""A proxy module in a worker's model for a sub-model that runs in another process, the one that holds the data table.
+The sub-model's parameters take no memory in the worker."""
 
 from __future__ import annotations
 
@@ -28,7 +29,8 @@ _MARK = "part"
 
 
 class _RemoteModule(nn.Module):
-    """Stands for a submodule of a net in another process. If ``is_private``, no ``state_dict`` has its parameters."""
+    """Proxy for a submodule that lives in another process. If ``is_private`` (the submodule belongs to another data
+    owner), its parameters are left out of ``state_dict``."""
 
     def __init__(self, *, is_private: bool) -> None:
         super().__init__()
@@ -47,7 +49,8 @@ class _RemoteModule(nn.Module):
 
 
 class RemoteColumns(_RemoteModule):
-    """Stands for a ``Columns`` module in another process. Has the same methods, submodules and parameter names."""
+    """Proxy for a ``Columns`` module that lives in another process. Has the same methods, submodules and parameter
+    names."""
 
     def __init__(self, party: PartyConnection) -> None:
         """Blocks until the table's process has connected."""
@@ -73,12 +76,12 @@ class RemoteColumns(_RemoteModule):
             for name, parameter in zip(self._names, self._trained, strict=True)
         ]
         self._match = here.match
-        self._dropped: list[int] = []  # numbers of forward passes whose activations the table's process may free
+        self._dropped: list[int] = []  # IDs of forward requests whose activations the table's process may free
         self.has_trained = False  # True once a backward pass has gone through this module
-        self.settings: optimizers.Settings | None = None  # the settings of the optimizer that trains this module
+        self.settings: optimizers.Settings | None = None  # tracks the hyperparameters of this module's optimizer
         self._batch: list[Any] = []
-        self._place: int | None = None  # the position of this module's input in a batch
-        self._last: tuple[party_orders.Compute, bool] | None = None  # last forward pass: (settings, needs gradients)
+        self._place: int | None = None  # index of this module's input among the tensors of a batch
+        self._last: tuple[party_orders.Compute, bool] | None = None  # last forward pass: (mode flags, needs gradients)
         self._early: _Early | None = None
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
@@ -151,8 +154,8 @@ class RemoteColumns(_RemoteModule):
         return self.party.tell(party_orders.COMPUTE, told, [numbers], trains=trains, dropped=dropped)
 
     def see(self, batch: list[Any]) -> None:
-        """Requests the forward pass for the next batch, before the script gets that batch. Assumes that the tensor of
-        rows has the same position in each batch."""
+        """Prefetches: requests the forward pass for ``batch`` before the user's script gets that batch. Assumes that
+        this module's input, the row numbers, is at the same index in every batch."""
         self._batch = batch
         if self._place is None or self._last is None or self._place >= len(batch) or self._early is not None:
             return
@@ -163,7 +166,7 @@ class RemoteColumns(_RemoteModule):
             self._early = _Early(rows, rows._version, (told, trains), call)
 
     def _wants(self) -> list[bool]:
-        with torch._C.DisableTorchFunctionSubclass():  # else torch would fetch the values from the table's process
+        with torch._C.DisableTorchFunctionSubclass():  # keeps torch from fetching the remote parameters' values
             return [parameter.requires_grad for parameter in self._trained]
 
     def _backward(self, call: int, gradient: Tensor) -> None:
@@ -177,7 +180,7 @@ class RemoteColumns(_RemoteModule):
                     parameter.grad = stand_in
 
     def new_settings(self) -> bytes:
-        """Returns the optimizer's encoded settings if the script has changed them, else b""."""
+        """Returns the optimizer's encoded hyperparameters if they have changed since the last call, else b""."""
         changed = None if self.settings is None else self.settings.changed()
         return b"" if changed is None else optimizers.encode(changed)
 
@@ -199,8 +202,8 @@ class RemoteColumns(_RemoteModule):
 
 
 class _PrivateHome(TensorHome):
-    """Stands for a tensor in another owner's process. That process saves the tensor; checkpoints of the run contain
-    only the number of the saved state."""
+    """Handle to a tensor that lives in another data owner's process and cannot be read. That process saves the tensor
+    itself; the run's checkpoints contain only the step number of the saved state."""
 
     stages: PartyConnection
 
@@ -222,8 +225,8 @@ class _PrivateHome(TensorHome):
 
 
 class PartHome(_PrivateHome):
-    """Stands for another owner's parameters in a ``state_dict``, as a tensor with the ID of the file that has them.
-    Reading the tensor makes the other owner's process save the file, and writing the tensor makes it load the file."""
+    """Represents another data owner's parameters in a ``state_dict``, as one tensor with the ID of the file that holds
+    them. Reading the tensor makes the owner's process save that file; writing the tensor makes it load the file."""
 
     def fetch(self) -> Tensor:
         return self.stages.ask(party_orders.KEEP)[1][0]
@@ -232,8 +235,8 @@ class PartHome(_PrivateHome):
         self.load_file(values)
 
     def load_file(self, mark: Tensor | None) -> None:
-        """Makes the other owner's process load the parameters from the file with this ID. ``mark``: the ID; None if the
-        ``state_dict`` has none. Raises ConfigError if the other owner does not have the file."""
+        """Makes the other data owner's process load its parameters from the file whose ID is ``mark``. If ``mark`` is
+        None, only prints a notice. Raises ConfigError if the owner does not have the file."""
         if mark is not None:
             self.stages.ask(party_orders.TAKE, None, [mark.detach().to("cpu", torch.uint8)])
             return
@@ -242,7 +245,8 @@ class PartHome(_PrivateHome):
 
 
 class _NotCopied:
-    """The attributes that copies of the module do not get: the connection, and placeholders for gradients."""
+    """Holds the attributes of ``RemoteColumns`` that ``deepcopy`` must not copy: the connection to the table's process,
+    and the proxy tensors for gradients."""
 
     def __init__(self, party: PartyConnection | None) -> None:
         self.party = party
@@ -254,12 +258,12 @@ class _NotCopied:
 
 @dataclass(frozen=True)
 class _Early:
-    """A forward pass that was requested before the script called the module."""
+    """A prefetched forward pass: it was requested from the table's process before the script called the module."""
 
     rows: Tensor
     version: int  # ``rows._version`` at the request; a new version shows that the script has changed ``rows``
-    how: tuple[party_orders.Compute, bool]  # the settings of the forward pass, and whether it needs gradients
-    call: int  # the number of the COMPUTE message that requested it
+    how: tuple[party_orders.Compute, bool]  # the request's train/autocast flags, and whether it needs gradients
+    call: int  # ID of the request message, used to find its answer
 
 
 class _Compute(torch.autograd.Function):

@@ -1,7 +1,7 @@
-"""A worker's connection to a table's process, which has the table and trains its net.
+"""A worker's connection to the process that holds one data table and trains its sub-model.
 
-If that process is lost, the worker waits for a replacement process. The worker then sends again all messages since
-the last optimizer step that the lost process had saved. So the training result stays the same.
+If that process is lost, the worker waits for a replacement process. The worker then resends all messages since the last
+optimizer step that the lost process had saved. So the training result stays the same.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ class PartyConnection:
     ) -> None:
         self.name, self._welcome = welcome.party, welcome
         self.say, self._waiting = say, waiting
-        self.rounds: Rounds | None = None  # the steps of the net's optimizer; None before ``run.wrap``
+        self.rounds: Rounds | None = None  # the step counter of the sub-model's optimizer; None before ``run.wrap``
         self.here: party_orders.PartyDescription | None = None
         self._line: PartyLine | None = None
-        self._replaced: list[PartyLine] = []  # connections to lost processes; the script's thread closes them
+        self._replaced: list[PartyLine] = []  # connections to crashed processes, for the main thread to close
         self._is_closed = False
         # Messages to send again if the table's process is lost: (message, tensors, True if the message only reads).
         # Excludes answered messages that only read, and messages before the last saved optimizer step.
         self._log: list[tuple[TensorNote, Sequence[Tensor], bool]] = []
         self._saved_steps = -1  # number of the last optimizer step that the table's process has saved
         self._call = 0
-        # message number -> answer (None until received)
+        # ID of a prefetch request -> its answer, or None until the answer arrives
         self._later: dict[int, tuple[TensorNote, list[Tensor]] | None] = {}
         self._kept = self._restored = -1
         self._changed = threading.Condition()
@@ -60,15 +60,19 @@ class PartyConnection:
         return -1 if self.rounds is None else self.rounds.number
 
     def wait(self) -> party_orders.PartyDescription:
-        """Blocks until the table's process has connected for the first time. Returns that process's first message."""
+        """Blocks until the table's process has connected for the first time. Returns its description of the
+        sub-model."""
         with self._waiting(), self._changed:
             while self.here is None:
                 self._changed.wait(1.0)
             return self.here
 
     def tell(self, order: str, told: Any = None, tensors: Sequence[Tensor] = (), **more: Any) -> int:
-        """Sends a message without waiting for the answer. Returns the message's number. ``more``: fields of the note.
-        The table's process handles the message after step ``after``, by default the last finished step."""
+        """Sends a message to the table's process without waiting for the answer. Returns the message's ID.
+
+        ``order``: the message type. ``told``: its payload. ``more``: further ``TensorNote`` fields. The message is
+        handled only after the optimizer step ``more["after"]``, by default the last finished step.
+        """
         with self._changed:
             self._call += 1
             more.setdefault("after", self.steps)
@@ -99,11 +103,12 @@ class PartyConnection:
         return note.told, tensors
 
     def later(self, call: int) -> None:
-        """Keeps the answer to message ``call`` if the answer arrives while the worker waits for another answer."""
+        """Registers that the answer to the message with ID ``call`` will be read later. If that answer arrives while
+        the worker waits for another answer, it is stored instead of discarded."""
         self._later[call] = None
 
     def forget(self, call: int) -> None:
-        """Undoes ``later``: the answer to message ``call`` is not needed."""
+        """Discards the answer to the message with ID ``call``, which ``later`` had registered for reading."""
         self._later.pop(call, None)
 
     def _receive(self, call: int) -> tuple[TensorNote, list[Tensor]]:
@@ -142,10 +147,11 @@ class PartyConnection:
         if line is not None:
             line.close()
 
-    # --- the table's process ---
+    # --- connecting and reconnecting to the table's process ---
 
     def _present(self) -> PartyLine:
-        """Returns the connection to the table's process. After a loss, blocks until a replacement has connected."""
+        """Returns the connection to the table's process. If that process is lost, blocks until its replacement has
+        connected; raises WorkersLost on timeout."""
         self._close_replaced()
         with self._changed:
             if self._line is not None:
@@ -180,14 +186,15 @@ class PartyConnection:
         self.say(f"party {self.name} is lost; the run waits {self._return_s:.0f} s for it")
 
     def _send(self, line: PartyLine, note: TensorNote, tensors: Sequence[Tensor]) -> None:
-        with suppress(Closed):  # if the process is lost, its replacement gets the message
+        with suppress(Closed):  # if the table's process is lost, the message is resent to its replacement
             line.send(note, tensors)
 
     def _meet(self, line: PartyLine) -> None:
         threading.Thread(target=self._take_in, args=(line,), name=f"paceline {self.name}", daemon=True).start()
 
     def _take_in(self, line: PartyLine) -> None:
-        """Sends WELCOME to a new process of the table, then the messages that the lost process had not finished."""
+        """Does the handshake with a newly connected table's process. Then resends all messages that this process has
+        not yet handled, such as those that its crashed predecessor left unfinished."""
         try:
             welcome = msgspec.structs.replace(self._welcome, steps=self._saved_steps)
             line.send(TensorNote(0, 0, 1, order=party_orders.WELCOME, told=party_orders.encode(welcome)))

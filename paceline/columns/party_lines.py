@@ -1,7 +1,8 @@
-"""Connects workers to tables' processes: by unencrypted sockets on one host, by encrypted links between owners.
+"""Connects workers to the processes that hold data tables: by plain sockets on one host, or by encrypted connections if
+a table belongs to another data owner.
 
-An encrypted link has its own threads. Waking them takes longer than computing a small net, so a request with its answer
-takes four times as long as over a plain socket.
+An encrypted connection has its own threads. Waking them takes longer than computing a small sub-model, so a request
+with its answer takes four times as long as over a plain socket.
 """
 
 from __future__ import annotations
@@ -31,20 +32,22 @@ from paceline.network.tensor_bytes import as_bytes
 from paceline.params.table import DTYPES
 from paceline.protocol.hosts.link_session import Peer
 
-_JOB = "columns"  # both ends of an encrypted link must send this name
-_HEAD = struct.Struct("=I")  # the size of the encoded message; the message and its tensors follow
+_JOB = "columns"  # job name in the handshake of an encrypted connection; must be equal at both ends
+_HEAD = struct.Struct("=I")  # message header: size in bytes of the encoded message, which follows with its tensors
 _LEAVES = "leaves"
 _GREETING_S = 5.0
 _AGAIN_S = 0.05
 
 
 def way_of(door: PartyDoor, rank: int) -> PartyNetwork:
-    """Returns an object that makes connections: encrypted to another owner's process, else not. Raises ConfigError."""
+    """Returns the transport between the workers and one table's process: encrypted connections if the table belongs to
+    another data owner, else plain sockets. Raises ConfigError if the key file is unusable."""
     return EncryptedLinks(read_job_key(door.key), rank) if door.key else LocalSockets(door.launch)
 
 
 class EncryptedLinks:
-    """Connects processes of two owners, who have the same ``key``, by encrypted links. Links survive short failures."""
+    """Connects the processes of two data owners by connections that are encrypted with the shared ``key``. A connection
+    survives short network failures."""
 
     def __init__(self, key: JobKey, rank: int = 0) -> None:
         self._connector = Connector(rank, _JOB, key)
@@ -185,7 +188,8 @@ class NearLine:
             self._view = self._view[count:] or next(self._reading)
 
     def _read(self) -> Iterator[memoryview]:
-        """Yields a buffer for the next bytes each time that the previous buffer is full. Decodes complete messages."""
+        """Parses the incoming byte stream. Yields the next buffer to receive into, and must be resumed when that buffer
+        is full. Appends each complete message to ``_received``."""
         while True:
             head = memoryview(bytearray(_HEAD.size))
             yield head

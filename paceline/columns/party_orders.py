@@ -1,4 +1,5 @@
-"""Messages between workers and the processes that have one table each and train its net (*parties* in the docs).
+"""Messages between workers and the processes that each hold one data table and train its sub-model (*parties* in the
+docs).
 
 A table's process also handles WRITE, READ, WRITE_STATE, READ_STATE and SCALE of ``network/tensor_commands.py``.
 """
@@ -18,17 +19,17 @@ WELCOME = "welcome"  # the first message from a worker to a table's process
 HERE = "here"  # the first message from a table's process to a worker
 ROWS = "rows"  # sends keys to a table's process; the answer has the row number of each key
 MATCH = "match"  # sends encrypted keys for a private set intersection; the answer shows which keys both owners have
-SPELLED = "spelled"  # sends keys that both owners have, as text; the answer has their row numbers
-COMPUTE = "compute"  # makes a table's process run its net forward on some rows; the answer has the activations
-GRADIENT = "gradient"  # makes a table's process run its net backward, from the activations' gradient; has no answer
-NORM = "norm"  # asks a table's process for the norm of its net's gradient, averaged over the workers
+SPELLED = "spelled"  # sends the keys that both data owners have, as text; the answer has their row numbers
+COMPUTE = "compute"  # requests a forward pass of a table's sub-model on some rows; the answer has the activations
+GRADIENT = "gradient"  # sends the activations' gradient for the backward pass of a table's sub-model; has no answer
+NORM = "norm"  # requests the norm of the gradient of a table's sub-model, averaged over the workers
 OPTIMIZER = "optimizer"  # makes a table's process create an optimizer like the script's for its own parameters
-BEGIN = "begin"  # sent by a worker that joins: the number of the last finished optimizer step
+BEGIN = "begin"  # sent by a worker that starts training; carries the number of the last finished optimizer step
 STEP = "step"  # tells a table's process that a worker has finished an optimizer step
-SAVE = "save"  # makes a table's process save its state for a checkpoint; ``Save.number`` names the state
-LOAD = "load"  # makes a table's process load the state that SAVE has saved with this number
-KEEP = "keep"  # makes another owner's process save its parameters in a file; the answer has the file's ID
-TAKE = "take"  # makes another owner's process load its parameters from the file with this ID
+SAVE = "save"  # makes a table's process save its state for a checkpoint, under the current step's number
+LOAD = "load"  # makes a table's process load the state that it saved for the checkpoint of a given step
+KEEP = "keep"  # makes another data owner's process save its parameters in a file; the answer has the file's ID
+TAKE = "take"  # makes another data owner's process load its parameters from a file; carries the file's ID
 ANSWERED = "answered"
 
 UNANSWERED = (GRADIENT, SCALE, BEGIN, STEP)
@@ -37,7 +38,7 @@ Step_ = Annotated[int, msgspec.Meta(ge=-1, lt=2**62)]
 
 
 class Described(msgspec.Struct, frozen=True, array_like=True):
-    """Describes a parameter or buffer of a table's net."""
+    """Describes a parameter or buffer of a table's sub-model."""
 
     name: str
     dtype: str
@@ -48,7 +49,7 @@ class Described(msgspec.Struct, frozen=True, array_like=True):
 class PartyWelcome(msgspec.Struct, frozen=True):
     party: str
     run: str  # the name of the run, which stays the same when the run is resumed
-    launch: str  # a secret that is new each time the run is started or resumed
+    launch: str  # a random token, new each time the run is started or resumed
     ports: list[int]  # worker k listens for the table's process at ``ports[k]``
     steps: Step_ = -1  # number of the last optimizer step that the table's process has saved; -1 if none
     return_s: float = 60.0
@@ -61,18 +62,18 @@ class PartyDescription(msgspec.Struct, frozen=True):
     modules: list[str]
     match: str
     is_private: bool  # True if the table belongs to another owner, who hides the parameters from the workers
-    start_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0  # the time to read the table and create the net
+    start_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0  # seconds taken to read the table and build the sub-model
     scalings: list[SavedScaling] = []  # how the table's columns were scaled; empty if ``is_private``
 
 
 def return_s(timeout_s: float, start_s: float) -> float:
-    """Returns how many seconds a worker waits until a lost process is replaced. The new process reads the table again,
-    which takes longer than ``start_s`` on a busy machine."""
+    """Returns how many seconds a worker waits for a lost table's process to be replaced. The replacement must read the
+    table again. That took ``start_s`` the first time; twice as long is allowed, in case the machine is busy."""
     return timeout_s + 2 * start_s
 
 
 class AskedRows(msgspec.Struct, frozen=True):
-    """The types of the key columns in a ROWS request. The message's tensors have the keys."""
+    """Payload of a request to look up rows by key: the type of each key column. The keys are sent as tensors."""
 
     kinds: list[str]
 
@@ -82,7 +83,7 @@ class PartyNotice(msgspec.Struct, frozen=True):
 
 
 class Compute(msgspec.Struct, frozen=True, array_like=True):
-    training: bytes  # one byte for each module: its ``training``
+    training: bytes  # one byte for each submodule: 1 in training mode, 0 in eval mode
     wants: bytes  # one byte for each parameter: its ``requires_grad``
     autocast: str  # the dtype of autocast, such as "bfloat16"; "" if autocast is off
 
@@ -106,12 +107,12 @@ def is_question(order: str, told: object, *, trains: bool) -> bool:
 
 
 class PartyGradient(msgspec.Struct, frozen=True, array_like=True):
-    call: int  # the number of the COMPUTE message that requested the activations
-    settings: bytes  # the optimizer's new settings; empty if they have not changed
+    call: int  # ID of the forward request whose activations this gradient belongs to
+    settings: bytes  # the optimizer's encoded hyperparameters; empty if they have not changed
 
 
 class PartyStep(msgspec.Struct, frozen=True, array_like=True):
     number: Step_
-    averaged: dict[int, float]  # worker -> the weight of its gradient in the average
+    averaged: dict[int, float]  # worker's rank -> the weight of its gradient in the average
     chosen: bytes = b""  # one byte for each parameter, 1 if it has a gradient; empty if the worker did not train
-    settings: bytes = b""  # the optimizer's new settings; empty if they have not changed
+    settings: bytes = b""  # the optimizer's encoded hyperparameters; empty if they have not changed

@@ -1,4 +1,4 @@
-"""Reserves the ports at which workers listen for the processes of tables."""
+"""Reserves the ports at which workers listen for connections from the processes that hold data tables."""
 
 from __future__ import annotations
 
@@ -19,18 +19,19 @@ PORT = 29800  # the first port at which workers listen for other data owners, if
 
 
 class PartyDoor(msgspec.Struct, frozen=True):
-    """Where the workers listen for the process of one table."""
+    """The addresses at which the workers listen for the process that holds one table, and its credentials."""
 
     name: str
     host: str
     ports: list[int]
-    launch: str  # a secret, new for each start of the run; tables' processes on this host must send it to connect
+    launch: str  # random token, new at each start of the run; a table's process on this host sends it to connect
     key: str = ""  # the path of the key file, if the table belongs to another owner
 
 
 def with_parties(job: Job, opened: ExitStack) -> dict[str, Role]:
-    """Reserves the ports at which workers listen for tables' processes. Returns the roles that ``run_local`` needs to
-    start these processes. Closing ``opened`` frees the ports. Raises ConfigError if a key is unusable, HostError."""
+    """Reserves the ports at which workers listen for the processes that hold tables. Returns the description (``Role``)
+    from which the launcher starts these processes. Closing ``opened`` frees the ports. Raises ConfigError if a key file
+    is unusable, HostError if a port cannot be reserved."""
     if not job.parties:
         return {}
     launch = secrets.token_hex(32)

@@ -37,7 +37,7 @@ class PartyProcess:
         self._lines: dict[int, PartyLine] = {}
         # worker -> received messages, not yet handled
         self._notes: dict[int, deque[tuple[TensorNote, list[Tensor]]]] = {}
-        self._failed: dict[int, str] = {}  # worker -> error in a message without an answer; the next answer reports it
+        self._failed: dict[int, str] = {}  # worker's rank -> error from a one-way message, to send with the next answer
         self._reached: deque[tuple[int, PartyLine | HostError]] = deque()  # connection attempts: (worker, result)
         self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_SEMAPHORE)  # wakes the main loop after a connection attempt
         self._dialing = 0
@@ -131,7 +131,7 @@ class PartyProcess:
             if not line.peer_left:
                 self._dial(worker)
 
-    # --- notes ---
+    # --- handling messages ---
 
     def _work(self) -> None:
         while True:
@@ -147,7 +147,7 @@ class PartyProcess:
         try:
             return self._party.can(note, first)
         except msgspec.MsgspecError:
-            return True  # lets ``_obey`` tell the worker that its message cannot be decoded
+            return True  # the message is malformed; handling it sends the error to the worker
 
     def _obey(self, worker: int, note: TensorNote, tensors: list[Tensor]) -> None:
         told, found, failure = None, list[Tensor](), ""
@@ -156,8 +156,8 @@ class PartyProcess:
         except PacelineError as error:
             failure = str(error)
             if self._party.is_private:
-                self._tell(f"refused to the run: {failure}")
-        except Exception as error:  # noqa: BLE001  the worker raises it
+                self._tell(f"refused a request of the run: {failure}")
+        except Exception as error:  # noqa: BLE001  the error is sent to the worker, which raises it
             failure = traceback.format_exc()[-10_000:]
             if self._party.is_private:  # the other owner does not get the traceback, which shows this owner's code
                 self._tell(failure)

@@ -1,5 +1,5 @@
-"""Files with the parameters and the optimizer state of a table's net. Two files are written in turn, one after each
-optimizer step: if the process is killed, its replacement reads the newer file. Other files belong to checkpoints."""
+"""Saves the parameters and optimizer state of a table's sub-model. After each optimizer step, the older of two files is
+overwritten, so the replacement of a killed process always finds a complete state. Checkpoints get separate files."""
 
 from __future__ import annotations
 
@@ -17,13 +17,15 @@ from paceline.network.tensor_bytes import as_bytes
 from paceline.params.packing import Tensors, pack, unpack
 from paceline.params.table import DTYPES, dtype_name
 
-_HEAD = struct.Struct("=qq")  # number of the optimizer step, -1 during writing; size of the document in bytes
+_HEAD = struct.Struct("=qq")  # file header: optimizer step (-1 during writing), size of the metadata in bytes
 _ALIGNED = 64
-_Document = tuple[Any, list[tuple[str, str, tuple[int, ...], int]]]  # state; each tensor's name, dtype, shape, offset
+# A state file's metadata: the state without its tensors, and each tensor's (name, dtype, shape, byte offset).
+_Document = tuple[Any, list[tuple[str, str, tuple[int, ...], int]]]
 
 
 class PartyState:
-    """The saved states of a table's net in one run. The folder is a hash of ``run``, which another owner may choose."""
+    """The saved training states of a table's sub-model in one run. Their folder is named by a hash of the run's name,
+    because that name may come from another data owner and is untrusted."""
 
     def __init__(self, folder: Path, run: str) -> None:
         self._folder = folder / hashlib.sha256(run.encode()).hexdigest()[:16]
@@ -31,7 +33,8 @@ class PartyState:
         self._newest = [self._folder / "newest-0", self._folder / "newest-1"]  # the older file first
 
     def write(self, steps: int, state: Any) -> None:
-        """Overwrites the older of the two files that are written in turn. Raises HostError."""
+        """Saves the state after optimizer step ``steps``, over the older of the two alternating files. Raises
+        HostError."""
         _write(self._newest[0], steps, state)
         self._newest.reverse()
 
@@ -42,7 +45,7 @@ class PartyState:
         return None if steps < 0 else (steps, state)
 
     def keep(self, number: int, state: Any, most: int) -> None:
-        """Saves a state for a checkpoint, and deletes all but the ``most`` newest states of checkpoints."""
+        """Saves ``state`` for the checkpoint of step ``number``. Keeps only the ``most`` newest checkpoint states."""
         _write(self._folder / f"kept-{number}", number, state)
         older = sorted(self._folder.glob("kept-*"), key=lambda path: int(path.name.removeprefix("kept-")))
         for path in older[:-most]:

@@ -24,7 +24,7 @@ from paceline.errors import ConfigError, HostError
 
 class Asker:
     """The asking side of a private set intersection. Learns which of its own keys the other owner has, and how many
-    keys the other owner has. ``PrivateKeys.reply`` answers ``request``."""
+    keys the other owner has. Send ``request`` to the other owner, and pass the reply to ``common``."""
 
     def __init__(self, keys: Sequence[str]) -> None:
         self._psi = _library()
@@ -61,7 +61,7 @@ class PrivateKeys:
         self._setup = self._server.CreateSetupMessage(0.5, 1, texts, raw).SerializeToString()
 
     def reply(self, request: bytes) -> bytes:
-        """Answers ``Asker.request``. Raises ConfigError if the request is damaged."""
+        """Returns the reply to the other data owner's encrypted keys. Raises ConfigError if ``request`` is damaged."""
         try:
             response = self._server.ProcessRequest(_parsed(self._psi.Request, request)).SerializeToString()
         except (ValueError, RuntimeError) as error:
@@ -78,8 +78,12 @@ class PrivateKeys:
 
 
 def find_rows(keys: Keys, ask: Callable[..., tuple[bytes, list[Tensor]]]) -> Tensor:
-    """Returns the row number of each key, -1 if the table does not have the key. ``ask`` sends a message to the
-    table's process and returns the answer. That process learns which rows are used: training needs these rows."""
+    """Looks up keys in another data owner's table by private set intersection. Returns the row number of each key, -1
+    if the table does not have the key.
+
+    ``ask`` sends a message to the table's process and returns the answer. That process learns which of its rows
+    matched; training would reveal these rows anyway.
+    """
     texts, places = key_texts(keys)
     asker = Asker(texts)
     _, (reply,) = ask(party_orders.MATCH, None, [as_tensor(asker.request)])
@@ -97,7 +101,7 @@ def as_tensor(data: bytes) -> Tensor:
 def key_texts(keys: Keys) -> tuple[list[str], NDArray[np.int64]]:
     """Returns the distinct keys as text, and for each row the index of its key, or -1 if a value is missing.
 
-    Neither owner sees how the other owner writes a key. So equal keys must become equal texts: "007" and 7.0 become 7.
+    Private matching compares only encrypted texts, so spellings are normalized: "007" and 7.0 both become "7".
     """
     spelled = [_alike(column) for column in keys.columns]
     rows, places = number_off(zip(*(column.places.tolist() for column in keys.columns), strict=True))

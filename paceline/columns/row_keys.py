@@ -50,15 +50,16 @@ class Keys:
         return [column.kind for column in self.columns]
 
     def tensors(self) -> list[torch.Tensor]:
-        """Encodes the keys as tensors, to send them. Each column gives the index of each row's value, then the distinct
-        values. Text is encoded as int64 offsets and UTF-8 bytes."""
+        """Encodes the keys as tensors, to send them to another process. For each column, the list has a tensor with the
+        index of each row's value, then the distinct values. Text values take two tensors: int64 offsets and UTF-8
+        bytes."""
         import torch
 
         sent: list[NDArray[Any]] = []
         for column in self.columns:
             sent.append(column.places)
             if column.kind == "text":
-                encoded = [value.encode(errors="backslashreplace") for value in column.values]  # never raises an error
+                encoded = [value.encode(errors="backslashreplace") for value in column.values]  # escapes bad Unicode
                 sent.append(np.cumsum([0, *map(len, encoded)], dtype=np.int64))
                 sent.append(np.frombuffer(bytearray(b"".join(encoded)), np.uint8))
             else:
@@ -128,7 +129,7 @@ class KeyIndex:
         """Returns the row number of each key in ``asked``.
 
         If types or spellings differ between the two tables, compares values as a person would: 7 equals "007" and 7.0,
-        and the text "2024-01-31" equals that date. ``FoundRows.told`` then says so.
+        and the text "2024-01-31" equals that date. The result then includes a message that tells the user so.
         """
         if len(asked.columns) != len(self.keys.columns):
             raise ConfigError(
@@ -139,7 +140,7 @@ class KeyIndex:
         for number, (mine, theirs) in enumerate(zip(asked.columns, self.keys.columns, strict=True)):
             match = match_values(mine, theirs, f"Column {number + 1} of the key", self.name)
             told += [match.told] if match.told else []
-            places = np.append(match.places, -1)[mine.places]  # asked key -> index of its value in this table
+            places = np.append(match.places, -1)[mine.places]  # each asked value's index in this table's column, or -1
             columns.append(np.concatenate([theirs.places[self._rows], places]))
         numbers, count = _numbered(columns), len(self._rows)
         row_of = np.full(len(numbers), -1)
@@ -153,7 +154,8 @@ class KeyIndex:
 
 
 def _numbered(columns: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
-    """Returns a number for each row, less than the number of rows. Equal rows get the same number."""
+    """Returns an ID for each row of ``columns``, less than the number of rows. Rows with equal values get the same
+    ID."""
     numbers = np.zeros(len(columns[0]), np.int64)
     for places in columns:
         numbers = np.unique(numbers * (places.max(initial=0) + 2) + places + 1, return_inverse=True)[1]

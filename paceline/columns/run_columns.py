@@ -31,7 +31,8 @@ Build = Callable[[], "Columns"]
 
 
 def check_is_function(name: str, build: object) -> None:
-    """Raises UsageError if the script has called ``build`` itself: then every process would read the table."""
+    """Raises UsageError if the script passed a module to ``run.columns`` instead of the function that builds it.
+    Building the module in the script would read the table in every process."""
     if isinstance(build, nn.Module):
         raise UsageError(
             f"run.columns({name!r}, ...) got a module; it needs the function that returns it",
@@ -41,8 +42,9 @@ def check_is_function(name: str, build: object) -> None:
 
 
 def build_columns(name: str, build: Build, scalings: Sequence[SavedScaling] | None = None) -> Columns:
-    """Calls ``build`` with a random seed made of the run's seed and ``name``, so that the net has the same initial
-    weights in every process. ``scalings``: how an earlier training scaled the table's columns, if that is known."""
+    """Calls ``build`` with a random seed derived from the run's seed and ``name``, so that the sub-model has the same
+    initial weights in every process. ``scalings``: how an earlier training scaled the table's columns, if that is
+    known."""
     from paceline.columns.columns_module import Columns
 
     with torch.random.fork_rng(devices=()), of_columns(name, scalings) as made:
@@ -61,7 +63,8 @@ def build_columns(name: str, build: Build, scalings: Sequence[SavedScaling] | No
 
 
 def take_part(forked: ForkArguments) -> None:
-    """Runs the script in the process of one table, until the script calls ``run.columns`` for that table."""
+    """Entry point of the process that holds one table. Runs the user's script up to its ``run.columns`` call for that
+    table; that call then serves the workers. Raises UsageError if the script has no such call."""
     seed_all(forked.context.job.seed)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     try:
@@ -81,8 +84,8 @@ class PartySeat:
     address: tuple[str, int]  # where worker 0 listens
     folder: Path  # where this process saves its state
     seed: int
-    patience_s: float  # how long to try to connect to a worker
-    secret: bytes  # the key to random row numbers and file IDs; empty if the workers have the same owner
+    patience_s: float  # seconds to keep trying to connect to a worker
+    secret: bytes  # key for row IDs and file IDs; empty if the table and the workers have the same owner
     tell: Callable[[str], None]
     passed: list[str] = field(default_factory=list)  # the names that the script has passed to ``run.columns`` so far
     began_s: float = field(default_factory=time.monotonic)  # when this process started, by ``time.monotonic``
@@ -98,8 +101,8 @@ class PartySeat:
         return PartySeat(door.name, way, address, folder, job.seed, job.return_timeout, secret=b"", tell=say)
 
     def columns(self, name: str, build: Build) -> nn.Module:
-        """If another process has the table ``name``, returns a placeholder. Otherwise handles the workers' messages
-        until all workers have left, then ends this process."""
+        """Implements ``run.columns`` in a table's process. If ``name`` is this process's table, builds its module,
+        serves the workers until all have left, and exits the process. For any other table, returns a placeholder."""
         from paceline.columns.party import Party
         from paceline.columns.party_process import PartyProcess
 

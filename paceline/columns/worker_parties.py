@@ -43,7 +43,8 @@ class WorkerParties(Follower):
         return name in self._doors
 
     def columns(self, name: str) -> RemoteColumns:
-        """Returns a module that runs the net of table ``name``. Blocks until the table's process has connected."""
+        """Returns the proxy module for the sub-model of table ``name``. Blocks until the table's process has
+        connected."""
         if name not in self._columns:
             door, context = self._doors[name], self._context
             return_s = context.job.return_timeout
@@ -60,9 +61,11 @@ class WorkerParties(Follower):
         return self._columns[name]
 
     def wrap(self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]) -> Callable[[], None]:
-        """Makes the tables' processes create the same optimizer for their parameters. Returns a function that begins
-        to report this optimizer's steps to them. Call the function when ``worker.exchanges[index]`` exists. Raises
-        ConfigError."""
+        """Makes each table's process create an optimizer like ``optimizer`` for its own parameters. Raises ConfigError.
+
+        Returns a function that starts reporting this optimizer's steps to these processes. Call the function once the
+        worker has wrapped the optimizer, that is, once ``worker.exchanges[index]`` exists.
+        """
         missing = next((name for name in self._doors if name not in self._columns), None)
         if missing is not None:
             raise UsageError(
@@ -113,12 +116,13 @@ class WorkerParties(Follower):
 
 
 class _Trained:
-    """The parameters of one table's net that belong to one of the script's optimizers."""
+    """The parameters of one table's sub-model, which one of the script's optimizers trains. Forwards that optimizer's
+    steps and gradient clipping to the table's process."""
 
     def __init__(self, columns: RemoteColumns, optimizer: optim.Optimizer, index: int, seat: LocalSeat) -> None:
         self.index, self._columns, self._party, self._seat = index, columns, columns.party, seat
         self.parameters = list(columns.parameters())
-        self.exchanges = [self]  # clip_grad_norm_ scales the gradients of these objects
+        self.exchanges = [self]  # ``clip_grad_norm_`` reads this list to find the gradients to clip
         columns.settings = optimizers.Settings(optimizer)
         places = {id(p): number for number, group in enumerate(optimizer.param_groups) for p in group["params"]}
         groups = [places.get(id(parameter), -1) for parameter in self.parameters]
@@ -146,8 +150,8 @@ class _Trained:
     # --- for clip_grad_norm_ ---
 
     def norm(self, exchange: Any, chosen: bytes, order: float) -> float:
-        """Returns the norm of the table's averaged gradient. The caller must first compute the norm of the worker's own
-        gradient: this decides which workers' gradients are averaged."""
+        """Returns the norm of the sub-model's gradient, averaged over the workers. The caller must first compute the
+        gradient norm of the worker's local parameters, because that call fixes which workers are in the average."""
         told, _ = self._party.ask(party_orders.NORM, party_orders.Norm(order, chosen, self._seat.averaged))
         return float(msgpack.decode(told))
 

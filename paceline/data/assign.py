@@ -1,9 +1,9 @@
-"""Decides which worker trains on which samples. Every worker computes the same result from the same numbers.
+"""Decides which worker trains on which samples. Every worker computes the same result independently.
 
 With ``round_robin``, workers take whole batches of the seeded global order in turn, so n workers train on the same
 samples in a step as one process with n times the batch size. The other modes divide samples: ``hash`` by a hash of the
-sample's number, the same in every epoch and run; ``block`` into equal contiguous ranges; ``random`` differently in each
-epoch. If samples have no numbers (the script's own batch samplers, streams), batches are divided instead.
+sample's index, the same in every epoch and run; ``block`` into equal contiguous ranges; ``random`` differently in each
+epoch. If samples have no indices (the script's own batch samplers, streams), batches are divided instead.
 
 If a worker is lost, the rest of the epoch is divided again by another hash, also for ``block``. The old hash could give
 all remaining samples to a single worker.
@@ -16,13 +16,14 @@ from numpy.typing import NDArray
 
 
 def cut(samples: int, size: int, workers: int, drop_last: bool = False) -> NDArray[np.int64]:
-    """Cuts an epoch into batches of ``size`` samples, which ``workers`` take in turn. Returns the bounds of the
-    batches: batch i has the samples [bounds[i], bounds[i + 1]).
+    """Cuts an epoch into batches of ``size`` samples. Returns their bounds: batch i is [bounds[i], bounds[i + 1]).
 
-    If the last batches are fewer than the workers, their samples are cut into one batch for each worker. So all workers
-    have equally many batches, and a script may count steps by ``len(loader)``. If the epoch has earlier batches, the
-    last ones stay uncut with ``drop_last``, or if a worker would get a single sample, which BatchNorm refuses. Paces
-    that do not average over all workers pass 1: there, each part would change the model as much as a whole batch.
+    If the last step has fewer batches than ``workers``, its samples are split into one batch per worker. So all workers
+    have equally many batches, and a script may count steps by ``len(loader)``. Unless it is the only step, it is not
+    split with ``drop_last``, or if a worker would get a single sample, which BatchNorm refuses.
+
+    Pass ``workers=1`` if gradients are not averaged over all workers: each small batch would then change the model as
+    much as a whole one.
     """
     count = samples // size if drop_last else -(-samples // size)
     used, complete = min(count * size, samples), count // workers * workers
@@ -37,9 +38,9 @@ def cut(samples: int, size: int, workers: int, drop_last: bool = False) -> NDArr
 def owners(
     assign: str, numbers: NDArray[np.int64], total: int | None, workers: int, seed: int, epoch: int, deal: int = 0
 ) -> NDArray[np.int64]:
-    """Returns the worker of each sample or batch, as int64[k]. ``numbers``: int64[k], each in [0, total).
+    """Returns the rank that owns each sample or batch, as int64[k]. ``numbers``: their indices, in [0, total).
 
-    ``total``: if None, ``block`` divides like ``round_robin``. ``deal``: how often the epoch was divided before.
+    If ``total`` is None, ``block`` acts like ``round_robin``. ``deal``: how many times this epoch has been resharded.
     """
     if assign == "round_robin" or (assign == "block" and total is None):
         return numbers % workers

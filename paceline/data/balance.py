@@ -1,8 +1,8 @@
-"""Divides each global batch among the workers by their speeds, so that all are done at the same time (``--balance``).
+"""Divides each global batch among the workers by their speeds, so that all finish at the same time (``--balance``).
 
-A *window* is the global batch of one step: as many batches of the epoch's order as there are workers, one for each.
-Only the bounds between these batches move. So every step trains on the same samples as without ``--balance``, and each
-worker has as many batches. The first worker that reads a window decides for all workers how it is divided.
+A *window* is a global batch: consecutive batches of the epoch, one for each worker. Only the boundaries within a window
+move. So every step trains on the same samples as without ``--balance``, and each worker keeps its number of batches.
+The first worker that reads a window decides for all workers how it is divided.
 """
 
 from __future__ import annotations
@@ -11,29 +11,31 @@ from collections.abc import Callable, MutableSequence, Sequence
 from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-if TYPE_CHECKING:  # the launcher imports this file, and does without numpy
+if TYPE_CHECKING:  # the launcher imports this module, and does not load numpy
     import numpy as np
     from numpy.typing import NDArray
 
-Sizes: TypeAlias = tuple[int, ...]  # of a window's batches, one for each worker
-SizesOf: TypeAlias = Callable[[int], Sizes]  # window -> its sizes
-Cuts: TypeAlias = tuple[tuple[int, Sizes], ...]  # (first window with these sizes, the sizes); earlier ones are equal
+Sizes: TypeAlias = tuple[int, ...]  # each worker's batch size within one global batch
+SizesOf: TypeAlias = Callable[[int], Sizes]  # index of a global batch -> each worker's batch size
+# The changes of batch sizes in an epoch: (index of the first global batch, each worker's size). Before the first
+# change, all sizes are equal.
+Cuts: TypeAlias = tuple[tuple[int, Sizes], ...]
 
-# A measurement is the median of so many steps, and takes LASTS_S or longer. So a slow step, as for a checkpoint, has no
-# effect, and neither has another program that uses a core for a moment.
+# A speed measurement is the median of at least STEPS step times (FIRST for the first one), over at least LASTS_S. So
+# neither a single slow step, as for a checkpoint, nor a brief load from another program affects it.
 FIRST, STEPS = 10, 20
 LASTS_S = 1.0
-WEIGHT = 0.3  # of a new measurement in the average
-CHANGED = 1.25  # a worker that now takes this much longer or shorter than expected has changed: no average is taken
-NEAR = 0.3  # batch sizes that differ by a smaller share do not show how the time depends on the size
-LEAST = 0.25  # the least share of a batch's time that is taken to grow with its size
-GAIN = 1.1  # sizes change only if that makes a step this much shorter
-TOGETHER = 8  # windows in a row with the same sizes: to decide takes a lock, and remote workers a round trip
-CHANGES = 8  # how often sizes may change in an epoch
+WEIGHT = 0.3  # weight of a new measurement in the moving average of step times
+CHANGED = 1.25  # a step time that is off by this factor replaces the moving average: the speed has changed
+NEAR = 0.3  # two batch sizes must differ by more than this fraction to fit time against size
+LEAST = 0.25  # at least this fraction of a batch's time is assumed to grow with its size
+GAIN = 1.1  # batch sizes change only if that speeds up a step by more than this factor
+TOGETHER = 8  # global batches per decision on sizes; a decision takes a lock, and a round trip if remote
+CHANGES = 8  # limit on the changes of batch sizes in one epoch
 
 
 class Cost(NamedTuple):
-    """How long a worker needs for a batch, without waiting: ``fixed_s`` and ``sample_s`` for each sample."""
+    """A linear model of a worker's compute time for a batch: ``fixed_s`` plus ``sample_s`` per sample."""
 
     fixed_s: float
     sample_s: float
@@ -43,16 +45,20 @@ class Cost(NamedTuple):
 
 
 class Meter:
-    """Measures one worker's ``Cost``. That takes batches of two sizes; before, the time counts as proportional."""
+    """Fits a linear model of one worker's compute time per batch. Until two batch sizes have been measured, assumes
+    that the time is proportional to the size.
+    """
 
     def __init__(self) -> None:
         self._steps: dict[int, list[float]] = {}  # batch size -> seconds of each step since the last measurement
-        self._began_s = 0.0  # when the first of these steps ended
+        self._began_s = 0.0  # when the first step of the current measurement ended
         self._known: dict[int, float] = {}  # batch size -> seconds; at most two sizes, the latest is last
         self._cost = Cost(0.0, 0.0)
 
     def add_step_time(self, busy_s: float, size: int, now_s: float) -> Cost | None:
-        """Notes a step with batches of ``size`` samples. Returns the new cost if that completes a measurement."""
+        """Records the compute time of a step with this batch size. Returns a new estimate of the worker's speed once
+        enough steps are recorded, otherwise None.
+        """
         if not self._steps:
             self._began_s = now_s
         steps = self._steps.setdefault(size, [])
@@ -66,13 +72,15 @@ class Meter:
         expected_s = self._cost.time_s(size) if can_expect else time_s
         if 1 / CHANGED < time_s / expected_s < CHANGED:
             time_s = WEIGHT * time_s + (1 - WEIGHT) * expected_s
-        # If this worker has become faster or slower, so has the other size: scale its time by the same factor.
+        # If the worker's speed has changed, scale the time stored for the other batch size by the same factor.
         self._known = {other: its_s * time_s / expected_s for other, its_s in others[-1:]} | {size: time_s}
         self._cost = self._line(size, time_s)
         return self._cost
 
     def _line(self, size: int, time_s: float) -> Cost:
-        """Returns the line through both known sizes. Its slope is limited, since times vary."""
+        """Fits a line through the times of the two measured batch sizes. The slope is clamped, since times are
+        noisy.
+        """
         (other, its_s), *_ = self._known.items()
         sample_s = time_s / size
         if other != size:
@@ -100,8 +108,9 @@ def divide(total: int, costs: Sequence[Cost]) -> Sizes:
 
 
 def together(ask: SizesOf) -> SizesOf:
-    """Returns a function that asks for the sizes of TOGETHER windows at once. Workers that share windows must all use
-    it, so that they ask for the same ones."""
+    """Wraps ``ask`` so that it is called once per TOGETHER global batches, which all get the same batch sizes. All
+    workers must use this wrapper, so that they ask about the same global batches.
+    """
     known: tuple[int, Sizes] | None = None
 
     def sizes_of(window: int) -> Sizes:
@@ -119,15 +128,16 @@ def lasts_s(sizes: Sequence[int], costs: Sequence[Cost]) -> float:
 
 
 def move_bounds(bounds: NDArray[np.int64], window: int, sizes: Sizes) -> None:
-    """Divides a window by ``sizes``. ``bounds``: of the epoch's batches, as from ``assign.cut``. The last window of an
-    epoch keeps its bounds if it is not whole."""
+    """Changes ``bounds``, the epoch's batch boundaries, so that global batch ``window`` is split into ``sizes``. Leaves
+    an incomplete last global batch unchanged.
+    """
     first, stop = window * len(sizes), (window + 1) * len(sizes)
     if stop < len(bounds) and bounds[stop] - bounds[first] == sum(sizes):
         bounds[first + 1 : stop] = [bounds[first] + before for before in accumulate(sizes[:-1])]
 
 
 def move_all_bounds(bounds: NDArray[np.int64], cuts: Cuts) -> None:
-    """Divides all windows of an epoch as ``cuts`` says."""
+    """Changes an epoch's batch boundaries by ``cuts``, its recorded changes of per-worker batch sizes."""
     ends = [*(first for first, _ in cuts), len(bounds)][1:]
     for (first, sizes), end in zip(cuts, ends, strict=True):
         for window in range(first, min(end, len(bounds) // len(sizes))):
@@ -139,14 +149,15 @@ _FIXED, _SAMPLE, _MEASURED, _BATCHES, _WORKER = 0, 1, 2, 3, 4
 
 
 class Windows:
-    """How windows were divided, and the workers' costs, in ``words`` that all workers share; zeros at first.
+    """The workers' measured speeds and the batch sizes chosen for them, in shared memory (``words``, initially zero).
 
-    ``key``: the nonzero ID of an epoch, or of a later division of its rest. Hold the run's lock for each call.
+    The methods' ``key`` is the nonzero ID of an epoch, or of its resharded remainder. Hold the run's lock for each
+    call.
     """
 
     def __init__(self, words: MutableSequence[int], places: int) -> None:
         self._words, self._places = words, places
-        # Two epochs. A lost worker leads to one more division, and equal sizes may be needed again.
+        # Room for the size changes of two epochs. Each lost worker adds an entry, and so may a return to equal sizes.
         self._entries = 2 * (CHANGES + 1 + places)
 
     @staticmethod
@@ -154,7 +165,7 @@ class Windows:
         return _HEADER + places * _WORKER + 2 * (CHANGES + 1 + places) * (3 + places)
 
     def measured(self, worker: int, cost: Cost, batches: int) -> None:
-        """``batches``: how many batches the worker reads for each step."""
+        """Stores a worker's measured compute time. ``batches``: how many batches it reads per step."""
         start = _HEADER + worker * _WORKER
         self._words[start + _FIXED] = int(cost.fixed_s * 1e12)
         self._words[start + _SAMPLE] = max(int(cost.sample_s * 1e12), 1)
@@ -162,19 +173,20 @@ class Windows:
         self._words[start + _BATCHES] = batches
 
     def steps_vary(self, worker: int) -> None:
-        """Called if the worker does not read equally many batches for each step. Then sizes do not change any more."""
+        """Records that the worker's number of batches per step varies, which stops the rebalancing of batch sizes."""
         self._words[_HEADER + worker * _WORKER + _BATCHES] = 0
 
     def costs(self, workers: Sequence[int]) -> list[Cost] | None:
-        """Returns the workers' costs; None if one was not measured yet."""
+        """Returns each worker's model of compute time per batch; None if any worker has not been measured yet."""
         starts = [_HEADER + worker * _WORKER for worker in workers]
         if not all(self._words[start + _MEASURED] for start in starts):
             return None
         return [Cost(self._words[start + _FIXED] / 1e12, self._words[start + _SAMPLE] / 1e12) for start in starts]
 
     def divide(self, key: int, window: int, workers: Sequence[int], size: int, *, may_differ: bool) -> Sizes:
-        """Returns the sizes of a window's batches. ``size``: of the script's batches. ``may_differ``: False for equal
-        sizes, unless another worker has divided this window."""
+        """Returns each worker's batch size in global batch ``window``. ``size``: the script's batch size. If
+        ``may_differ`` is False, the sizes are equal, unless another worker has already chosen them.
+        """
         words, equal, cuts = self._words, (size,) * len(workers), self.cuts(key)
         sizes = next((sizes for first, sizes in reversed(cuts) if first <= window), equal)
         if not cuts:
@@ -200,8 +212,9 @@ class Windows:
         return sizes
 
     def _begins_step(self, window: int, workers: Sequence[int]) -> bool:
-        """True if a step begins with this window. If gradients are accumulated from several batches, these must have
-        one size: otherwise each sample would have another weight."""
+        """True if an optimizer step begins with global batch ``window``. Sizes may change only there: batches whose
+        gradients are accumulated must have one size, or their samples would get unequal weights.
+        """
         batches = {self._words[_HEADER + worker * _WORKER + _BATCHES] for worker in workers}
         return len(batches) == 1 and 0 not in batches and window % batches.pop() == 0
 
@@ -211,7 +224,9 @@ class Windows:
         return self._words[_CHANGES]
 
     def cuts(self, key: int) -> Cuts:
-        """Returns how an epoch's windows were divided so far."""
+        """Returns an epoch's changes of batch sizes so far, as (index of the first global batch, each worker's
+        size).
+        """
         count = self._words[_COUNT]
         known = range(max(0, count - self._entries), count)
         return tuple(self._entry(number) for number in known if self._words[self._start(number)] == key)

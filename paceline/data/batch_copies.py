@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, default_collate
 
 
 def may_reuse_buffers(loader: Any) -> bool:
-    """True if code of the script makes the tensors of a DataLoader's batches in this process."""
+    """True if a DataLoader runs a custom ``collate_fn`` in this process, which might reuse a batch's memory."""
     return isinstance(loader, DataLoader) and not loader.num_workers and loader.collate_fn is not default_collate
 
 

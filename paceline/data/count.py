@@ -34,10 +34,10 @@ def count_samples(batch: Any) -> int:
 
 
 def samples_kept(batch: Any, drawn: int) -> int:
-    """Returns how many of the ``drawn`` samples are in a batch: a ``collate_fn`` may drop some, as broken images.
+    """Returns how many of the ``drawn`` samples are in a batch: a ``collate_fn`` may drop some, such as broken images.
 
-    That is the first dimension of the tensors, if it is the same in all and smaller. Else it may be something else than
-    the samples, as in a list of images or in sequences with time first.
+    The result is below ``drawn`` only if all tensors have the same, smaller first dimension, and the batch does not
+    look like a list of images or like sequences with time first.
     """
     shapes = [shape for value in values_in(batch) if (shape := tuple(getattr(value, "shape", ())))]
     lengths = {shape[0] for shape in shapes}

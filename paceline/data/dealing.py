@@ -34,34 +34,39 @@ class Dealing(WorkerLoader):
     def __init__(self, index: int, part: Part, passes: LoaderCalls, count: Count | None) -> None:
         super().__init__(index, passes)
         self._part, self.count = part, count
-        # Where torch draws the seeds of the DataLoader's processes; None: from this process's random numbers.
+        # The RNG that seeds the DataLoader's worker processes; None: torch's global RNG.
         self.seeds: torch.Generator | None = None
         # The script's own loader, which yields all workers' batches. None if this worker cannot read it.
         self.whole: Any = None
-        self._steps_in = -1  # the last iteration that gave steps their batches (``--batches-per-step``)
+        self._steps_in = -1  # number of the last loop over this loader that used ``--batches-per-step``
 
     def _now(self) -> tuple[int, Part]:
         return self._passes.epoch(self._index), self._part.for_deal(self._passes.deal(self._index))
 
     @abstractmethod
     def length_for(self, part: Part) -> int:
-        """Returns how many batches this shard of an epoch has; with ``round_robin``, the maximum over workers."""
+        """Returns how many batches the shard ``part`` of an epoch has; with ``round_robin``, the maximum over
+        workers.
+        """
 
     def usual_length(self) -> int:
-        """With ``--batches-per-step``, returns the number of steps, unless the script has last evaluated."""
+        """Returns this worker's number of batches per epoch. With ``--batches-per-step``, returns the number of steps
+        instead, unless the loader was last used for evaluation.
+        """
         is_in_steps = self._part.per_step and not self._passes.has_evaluated(self._index)
         return self.length_for(self._part.of_steps if is_in_steps else self._now()[1])
 
     def __len__(self) -> int:
-        """With ``--batches-per-step``, returns the number of steps before the first epoch and during each, as
-        schedules need it. After an epoch, returns how many batches the script has got, for ``total / len(loader)``."""
+        """Returns the number of batches. With ``--batches-per-step``, returns the number of steps before and during an
+        epoch, for LR schedules; afterwards, the batches that the script received, for ``total / len(loader)``.
+        """
         if self._steps_in != self._number or self._has_one:
             return super().__len__()
         return self.usual_length() if self._is_open or not self._passes.has_stepped(self._index) else self._given
 
     @abstractmethod
     def by_steps(self) -> StepReader:
-        """Returns an object that reads any batch of the current epoch. Raises ConfigError."""
+        """Returns a reader that fetches the current epoch's batches by step and index. Raises ConfigError."""
 
     def _mine(self) -> Iterator[Item]:
         index, passes = self._index, self._passes
@@ -169,7 +174,7 @@ def streamed(
     leases: LeaseCalls | None,
     deal: int = 0,
 ) -> Iterator[Item]:
-    """Yields this worker's batches, each with its number of samples. ``total``: number of ``batches``, or None."""
+    """Yields this worker's batches, each with its number of samples. ``total``: the length of ``batches``, if known."""
     for batch in of_stream(batches, part, epoch, total, leases, deal):
         if leases is not None:
             leases.begin_lease()
@@ -179,7 +184,9 @@ def streamed(
 def of_stream(
     batches: Iterable[T], part: Part, epoch: int, total: int | None, leases: LeaseCalls | None, deal: int = 0
 ) -> Iterator[T]:
-    """Yields this worker's batches. With ``leases``, reserves each batch; the caller then calls ``begin_lease``."""
+    """Yields this worker's batches out of all workers' ``batches``. With ``leases``, the worker reserves them one by
+    one, and the caller must call ``begin_lease`` for each.
+    """
     wanted = leases.draw(None) if leases is not None else None
     for ordinal, batch in enumerate(batches):
         if leases is None:

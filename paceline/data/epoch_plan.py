@@ -29,17 +29,20 @@ from paceline.data.pieces import cut_into_pieces, in_pieces
 from paceline.data.seeds import drawn_alike, seeded
 from paceline.data.trained import TrainedBatches
 
-_MARKED = 64  # the first batches, or samples that are no numbers, which a hash of an order contains
-_MOST = 1 << 22  # the most sample numbers to list; a longer sampler is read batch by batch
-# Generator -> the first loader that has it. Before torch 2.13, generators have no weak references; one takes 5 KB.
+_MARKED = 64  # an epoch's order is hashed by this many leading items, unless it is an array of indices
+_MOST = 1 << 22  # maximum number of sample indices to hold in a list; a longer sampler is read batch by batch
+# RNG -> index of the first loader that uses it. Entries (5 KB each) are never freed, since generators do not support
+# weak references before torch 2.13.
 _first_with: dict[torch.Generator, int] = {}
 
 
 @dataclass(frozen=True)
 class EpochOrder:
-    """The global order of an epoch. ``items``: the sample numbers, as int64[n], or as a list if the sampler yields
-    anything else. Batches of ``size`` are cut from them. If ``size`` is None, ``items`` is a list of whole batches.
-    ``pieces``: into how many pieces each batch is divided (``--split-batches``)."""
+    """The order of an epoch's samples, which all workers share.
+
+    ``items``: the sample indices as int64[n], or a list if the sampler yields anything else. They are cut into batches
+    of ``size``; if that is None, they are batches already. ``pieces``: slices per batch (``--split-batches``).
+    """
 
     items: Any
     size: int | None = None
@@ -71,7 +74,7 @@ class EpochOrder:
 class _Batches(Sequence[list[Any]]):
     def __init__(self, items: Any, bounds: NDArray[np.int64]) -> None:
         self._items, self._bounds = items, bounds
-        self.sizes_of: SizesOf | None = None  # with ``--balance``
+        self.sizes_of: SizesOf | None = None  # with ``--balance``: returns the per-worker sizes of a global batch
         self.workers = 1
 
     def __len__(self) -> int:
@@ -86,9 +89,9 @@ class _Batches(Sequence[list[Any]]):
 
 
 class EpochPlan:
-    """Replaces the sampler of a wrapped DataLoader. For each of this worker's batches, yields the sample numbers.
+    """Replaces the sampler of a wrapped DataLoader, and yields the sample indices of each of this worker's batches.
 
-    If ``batch_size`` is None, yields single numbers. ``source``: the script's loader. ``orders``: epoch -> what the
+    If ``batch_size`` is None, yields single indices. ``source``: the script's loader. ``orders``: epoch -> what the
     script's sampler yielded. ``batches``: the number of batches in an epoch, for a sampler that never ends.
     """
 
@@ -102,7 +105,7 @@ class EpochPlan:
     ) -> None:
         self._orders: dict[int, Any] = {} if orders is None else orders
         self._may_draw_again = orders is None
-        self._settings: list[object] = []  # of the samplers and the data set when ``_orders`` was last added to
+        self._settings: list[object] = []  # data set size and sampler attributes when the sampler was last read
         self._source, self._part, self._index, self._batches = source, part, index, batches
         # As in one process, loaders that share a generator get different orders, and loaders whose generators have the
         # same seed get equal ones.
@@ -119,18 +122,20 @@ class EpochPlan:
         skip: int = 0,
         before: Callable[[], None] = lambda: None,
     ) -> deque[int | None]:
-        """Makes the next iteration yield this shard of ``epoch``, without the first ``skip`` batches. Returns a queue
-        that gets the number of samples of each yielded batch. ``before`` is called before the first batch."""
-        self._found.clear()  # the data set may have grown since
+        """Makes the next iteration yield the shard ``part`` of ``epoch``, without its first ``skip`` batches.
+
+        Returns a queue that receives the size of each yielded batch. ``before`` is called before the first batch.
+        """
+        self._found.clear()  # clears cached lengths and orders: the data set may have grown
         if self._may_draw_again and not part.before and epoch in self._orders and self._settings != self._now():
-            del self._orders[epoch]  # drawn for an evaluation; since then, the script has changed the sampler
+            del self._orders[epoch]  # this order was drawn for an evaluation, before the script changed the sampler
         counts = deque[int | None]()
         self._started = epoch, part, leases, skip, before, counts
         self._sampler: Callable[[], Iterator[Any]] | None = None
         return counts
 
     def numbered(self, epoch: int, part: Part) -> Sequence[Any] | None:
-        """Returns all batches of the epoch, cut as for ``part``; None if the sampler yields too much to list."""
+        """Returns the sample indices of all workers' batches in the epoch; None if the sampler is too long to list."""
         self.start(epoch, part)
         order = self._left(epoch, part)
         return None if order is None else order.batches(part.sharing)
@@ -153,14 +158,16 @@ class EpochPlan:
             elif len(batch) or sample is not None:
                 counts.append(len(batch))
                 sample = batch[:1] if len(batch) else sample
-                yield batch if len(batch) else sample  # takes the step of the others, with a gradient of weight 0
+                # An empty batch is replaced by one earlier sample of weight 0, so that this worker still joins the
+                # step.
+                yield batch if len(batch) else sample
 
     def __len__(self) -> int:
         return self.length(*self._started[:2])
 
     @property
     def _replaced(self) -> Any:
-        """The script's sampler, which also has all other attributes, such as ``batch_size`` and ``set_epoch``."""
+        """The script's original sampler, to which attributes such as ``batch_size`` and ``set_epoch`` are forwarded."""
         return self._source.sampler if self._source.batch_sampler is None else self._source.batch_sampler
 
     def __getattr__(self, name: str) -> Any:
@@ -188,15 +195,16 @@ class EpochPlan:
         return int(self._find("length", (epoch, part), count))
 
     def dealt(self, epoch: int, part: Part) -> int:
-        """Returns how many batches this shard of the epoch has, including batches that are skipped."""
+        """Returns the exact number of batches in the shard ``part`` of the epoch, including skipped ones."""
         order = self._left(epoch, part)
         if order is None:
             return part.dealt(len(self._source) * part.pieces(self._index, epoch), epoch)
         return int(self._find("dealt", (epoch, part), lambda: len(self._share(order, epoch, part)[1])))
 
     def mark(self) -> int:
-        """Returns a hash of the order that was begun last, or 0 if samples are drawn as needed. It is the same on all
-        workers if they divide the same batches."""
+        """Returns a hash of the current epoch's sample order, for checking that all workers agree on it. Returns 0 if
+        the sampler is too long to list.
+        """
         epoch, part, *_ = self._started
         order = self._left(epoch, part)
         if order is None:
@@ -240,7 +248,7 @@ class EpochPlan:
     # --- the order of an epoch ---
 
     def _left(self, epoch: int, part: Part) -> EpochOrder | None:
-        """Returns the epoch's order without what was trained on; None if the sampler yields too much to list."""
+        """Returns the epoch's order without the samples already trained on; None if the sampler is too long to list."""
         trained = part.trained_in(self._index, epoch)
 
         def find() -> EpochOrder | None:
@@ -302,7 +310,7 @@ class EpochPlan:
 
 
 def _listed(sampler: Iterable[Any], most: int) -> list[Any] | None:
-    """Returns all that a sampler yields, or None after ``most`` sample numbers: the sampler may never end."""
+    """Returns a sampler's output as a list; None if it exceeds ``most`` indices, since the sampler may never end."""
     listed, numbers = [], 0
     for item in sampler:
         listed.append(item)

@@ -19,9 +19,11 @@ _LOOKS = 64  # how many samples are hashed, and how many values of each sample
 
 
 def fingerprint(loader: Any) -> int:
-    """Returns a 32-bit hash of a loader's data. It almost certainly differs if two loaders have different tensors
-    (``TensorDataset``), samples (``Subset``, as from ``random_split``; a sampler with ``indices``), numbers of samples,
-    or numbers for labels or words (a dictionary from strings to integers). Other differences do not change the hash."""
+    """Returns a 32-bit hash of a loader's data, for checking that all workers have the same data.
+
+    It covers the number of samples, some values of a ``TensorDataset``, some indices of a ``Subset`` or sampler, and
+    vocabularies or label maps (dicts from strings to integers). Other differences do not change the hash.
+    """
     mark = 0
     parts = [_parts(loader.dataset), _chosen(loader)] if isinstance(loader, DataLoader) else [_parts(loader)]
     for part in chain(*parts):
@@ -36,8 +38,9 @@ def fingerprint_of_batch(batch: Any) -> int:
 
 
 def settings_of(sampler: Any) -> list[object]:
-    """Returns a sampler's numbers, texts, and parts of its tensors and lists, such as its epoch, weights or indices.
-    Two results differ if the script has changed them in between."""
+    """Returns a summary of a sampler's attributes, such as its epoch, weights or indices. Comparing two summaries shows
+    whether the script has changed the sampler.
+    """
     values = getattr(sampler, "__dict__", {"": sampler}).values()
     tensors = [value for value in values if isinstance(value, torch.Tensor)]
     versions = [(id(value), value.is_inference() or value._version) for value in tensors]

@@ -2,8 +2,8 @@
 
 A worker *draws* (reserves) a batch when its loader asks for data, maybe ahead of time. The worker *begins* the batch
 when the script gets it. The batch is *committed* when a gradient computed from it was applied. A faster worker draws
-more batches, but one batch is kept for each worker, so that no script finds an epoch empty. When no free batch is left,
-a worker takes batches that other workers have drawn but not begun. Each batch is taken only once.
+more batches, but one batch is set aside for each worker, so that no script finds an epoch empty. When no free batch is
+left, a worker steals batches that others have drawn but not begun. Each batch is stolen at most once.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from collections.abc import Iterator, Sequence
 
 from paceline.protocol.log import Words
 
-RING = 1024  # most batches that a worker can reserve before training on them; with more, the oldest count as trained on
+RING = 1024  # maximum reserved batches per worker that are not trained on; beyond it, the oldest count as trained on
 _HEADER = 8
 _EPOCH, _NEXT, _COMMITTED, _RETURNED = 0, 1, 2, 3
-# A worker's words: positions in its ring buffer of reservations (oldest batch not trained on, oldest unread batch,
-# end), then 1 + the number of the batch kept for this worker (0: none), then the ring buffer.
+# Layout of a worker's integers in shared memory: three positions in its ring buffer of reserved batches (oldest not
+# trained on, oldest unread, end); 1 + the index of the batch set aside for it (0: none); the ring buffer.
 _FIRST, _BEGUN, _END, _KEPT = 0, 1, 2, 3
 _WORKER = 4 + RING
-_TAKEN, _FINAL = 1, 2  # flags of a reservation: taken by another worker; no other worker may take it
+_TAKEN, _FINAL = 1, 2  # flags of a reserved batch: stolen by another worker; must not be stolen
 
 
 def words_needed(workers: int) -> int:
@@ -27,7 +27,9 @@ def words_needed(workers: int) -> int:
 
 
 class Ledger:
-    """The reservations of one loader. ``words``: shared memory, zeros at first. Hold the run's lock in all calls."""
+    """Tracks which worker has reserved which batches of one loader. ``words``: shared memory, initially zero. Hold the
+    run's lock in all calls.
+    """
 
     def __init__(self, words: Words, workers: int) -> None:
         self._words, self._workers = words, workers
@@ -47,7 +49,9 @@ class Ledger:
         return not self._words[_EPOCH]
 
     def left(self) -> tuple[int, int, list[int], int]:
-        """Returns (epoch, lowest batch never reserved, lower batches not trained on, number of batches trained on)."""
+        """Returns the epoch's progress: (epoch, first batch never reserved, earlier batches not yet trained on, number
+        of batches trained on).
+        """
         words = self._words
         back = {words[place] >> 2 for place in range(_HEADER, _HEADER + words[_RETURNED])}
         for worker in range(self._workers):
@@ -57,7 +61,7 @@ class Ledger:
         return words[_EPOCH] - 1, words[_NEXT], sorted(back), words[_COMMITTED]
 
     def refill(self, epoch: int, first: int, before: Sequence[int], committed: int = 0) -> None:
-        """Restores an unfinished epoch from what ``left`` returned. Any worker may reserve the remaining batches."""
+        """Restores an unfinished epoch from the result of ``left()``. Any worker may reserve the remaining batches."""
         words = self._words
         words[_EPOCH], words[_NEXT], words[_COMMITTED] = epoch + 1, first, committed
         room = self._workers * RING
@@ -79,9 +83,10 @@ class Ledger:
         words[start + _FIRST] = words[start + _BEGUN] = words[start + _END]
 
     def draw(self, worker: int, total: int | None, at_least: int = 0) -> int | None:
-        """Reserves the next free batch for ``worker`` and returns its number; None if no batch is left.
+        """Reserves the next free batch for ``worker`` and returns its index; None if no batch is left.
 
-        ``total``: the number of batches in the epoch, or None. ``at_least``: the lowest number that can still be read.
+        ``total``: the number of batches in the epoch, or None. ``at_least``: the lowest index that the worker can still
+        read, since a stream cannot go back.
         """
         words, start = self._words, self._start(worker)
         kept, words[start + _KEPT] = words[start + _KEPT] - 1, 0
@@ -101,8 +106,9 @@ class Ledger:
         return lease >> 2
 
     def secure(self, worker: int, total: int | None) -> tuple[bool, int | None]:
-        """Makes sure that ``worker`` has an unread batch that no other worker can take, if possible. May reserve
-        another if ``total`` is known. Returns whether there is such a batch, and the number of a newly reserved one."""
+        """Protects one of the worker's unread batches from being stolen, reserving a new one if needed and ``total`` is
+        known. Returns whether that succeeded, and the index of the newly reserved batch or None.
+        """
         words, start = self._words, self._start(worker)
         drawn = None
         for place in range(words[start + _BEGUN], words[start + _END]):
@@ -117,7 +123,9 @@ class Ledger:
         return True, drawn
 
     def _take_returned(self, at_least: int, total: int | None) -> int | None:
-        """Takes the lowest batch, from ``at_least`` on, that a worker returned. Returns the reservation, or None."""
+        """Takes the first batch with index >= ``at_least`` that a worker has given back. Returns its reservation (index
+        << 2 | flags), or None.
+        """
         words = self._words
         while True:
             places = range(_HEADER, _HEADER + words[_RETURNED])
@@ -126,11 +134,11 @@ class Ledger:
                 return None
             words[_RETURNED] -= 1
             words[found[1]] = words[_HEADER + words[_RETURNED]]
-            if total is None or found[0] >> 2 < total:  # a shorter epoch does not have this batch
+            if total is None or found[0] >> 2 < total:  # discards batches past the end of the epoch
                 return found[0]
 
     def begin_lease(self, worker: int) -> bool:
-        """Called when the script of ``worker`` gets its oldest unread batch. False if another worker has taken it."""
+        """Marks the worker's oldest reserved, unread batch as read. Returns False if another worker has stolen it."""
         words, start = self._words, self._start(worker)
         place = words[start + _BEGUN]
         words[start + _BEGUN] = place + 1
@@ -152,7 +160,9 @@ class Ledger:
         words[start + _FIRST] = stop
 
     def give_back(self, worker: int, *, begun: bool) -> None:
-        """Returns the unread batches of ``worker`` to all workers; with ``begun``, also batches not trained on."""
+        """Releases the worker's unread batches for others to reserve; if ``begun``, also those read but not trained
+        on.
+        """
         words, start = self._words, self._start(worker)
         first = words[start + _FIRST] if begun else words[start + _BEGUN]
         kept, words[start + _KEPT] = words[start + _KEPT], 0
@@ -184,7 +194,7 @@ class Ledger:
         words[start + _END] = place + 1
 
     def _leases(self, worker: int, first: int, end: int) -> Iterator[int]:
-        """Yields reservations ``first`` to ``end`` of ``worker``, except for batches that other workers have taken."""
+        """Yields the worker's reservations at positions ``[first, end)``, except batches that others have stolen."""
         words, start = self._words, self._start(worker)
         for place in range(first, end):
             lease = words[start + 4 + place % RING]

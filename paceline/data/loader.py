@@ -30,7 +30,7 @@ from paceline.errors import ConfigError
 def share(
     loader: Any, index: int, part: Part, passes: LoaderCalls, count: Count | None, orders: dict[int, Any] | None = None
 ) -> Any:
-    """Returns the object that replaces the script's loader. The arguments are those of ``deal``."""
+    """Returns a replacement for the script's loader that yields only this worker's batches. See ``deal``."""
     dealing = deal(loader, index, part, passes, count, orders)
     dealing.whole = loader
     if not _is_data_loader(loader):
@@ -42,7 +42,8 @@ def share(
 def deal(
     loader: Any, index: int, part: Part, passes: LoaderCalls, count: Count | None, orders: dict[int, Any] | None = None
 ) -> Dealing:
-    """Returns an object that divides the loader's batches among workers. Raises ConfigError if its sampler does that.
+    """Returns an object that divides the loader's batches among workers. Raises ConfigError if the loader is not
+    iterable, or is already sharded by a DistributedSampler.
 
     ``orders``: epoch -> what the script's sampler yielded; shared by all copies of the loader in this process.
     """
@@ -61,8 +62,8 @@ def deal(
         )
     if isinstance(loader.dataset, IterableDataset):
         source = twin_of(loader)
-        # Start new DataLoader processes in each epoch. After a ``break``, the random numbers in old ones would differ
-        # between workers.
+        # Start new DataLoader processes in each epoch: after a ``break``, the RNG states of persistent ones would
+        # differ between workers.
         vars(source).update(generator=None, persistent_workers=False)
         return ByBatch(source, index, part, passes, count)
     return BySample(loader, index, part, passes, count, orders)
@@ -95,7 +96,7 @@ class BySample(Dealing):
         self.reader = _face(self._kind, vars(twin_of(loader)), proxy(self))
         self._fields = vars(self.reader)
         iterators = {name for name, value in vars(loader).items() if isinstance(value, _BaseDataLoaderIter)}
-        kept = iterators - {"_iterator"}  # this one is torch's own, for persistent DataLoader processes
+        kept = iterators - {"_iterator"}  # ``_iterator`` is torch's own, for ``persistent_workers``
         reader = ref(self.reader)
         self._kept = _Kept(lambda: DataLoader.__iter__(reader())) if kept else None  # type: ignore[arg-type]
         self._plan = EpochPlan(source, part, orders, index, batches=len(source) if kept else None)
@@ -138,7 +139,8 @@ class BySample(Dealing):
         return LoaderSteps(loader, part.per_step, part.order_seed(self._index, epoch))
 
     def _read_with(self, sampler: Callable[[], Iterator[Any]]) -> Iterator[Any]:
-        # Weakly, so that the DataLoader's processes end as soon as the script leaves its loop.
+        # The sampler is held by a weak reference, so that the DataLoader's processes end as soon as the script leaves
+        # its loop.
         self._plan.follow(partial(_call_weakly, WeakMethod(sampler)))
         self._fields["in_order"] = True
         given = self._from_class()
@@ -160,8 +162,9 @@ class BySample(Dealing):
         return self._plan.dealt(*self._now())
 
     def _first_of(self, batches: Iterator[Any]) -> list[Any]:
-        """Returns a list with the first batch, or an empty list. Hides the loader's own generator meanwhile: torch
-        seeds the DataLoader's processes from it, so all workers would get the same augmentations."""
+        """Returns a list with the first batch, or an empty list. Swaps out the loader's ``generator`` during this read:
+        torch seeds the DataLoader's processes from it, so all workers would get the same augmentations.
+        """
         generator, self._fields["generator"] = self._fields["generator"], self.seeds
         try:
             return list(islice(batches, 1))
@@ -232,7 +235,7 @@ def twin_of(loader: DataLoader[Any]) -> Any:
 class WrappedLoader:
     """Base class of the objects that replace the script's loaders. Yields this worker's batches."""
 
-    __slots__ = ("_paceline",)  # not in ``__dict__``, which two objects can share
+    __slots__ = ("_paceline",)  # a slot, since two wrappers may share one ``__dict__``
 
     _paceline: Dealing
 

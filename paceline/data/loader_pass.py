@@ -16,7 +16,7 @@ from paceline.protocol.deals import Deal
 
 
 class LoaderCalls(Protocol):
-    """What a loader asks and tells its worker about epochs and evaluations. ``loader``: the loader's number."""
+    """The interface through which a wrapped loader talks to its worker. ``loader`` is always the loader's index."""
 
     ahead: ReadAhead
 
@@ -32,7 +32,7 @@ class LoaderCalls(Protocol):
         """Returns the number of finished epochs, the same for all workers at the same line of the script."""
 
     def skip(self, loader: int) -> int:
-        """Returns how many batches to skip, since the process that this worker replaces has trained on them."""
+        """Returns how many batches to skip, because this worker trained on them before it was restarted."""
 
     def deal(self, loader: int) -> Deal | None:
         """Returns this worker's current shard of the epoch; None if the shard never changes during an epoch."""
@@ -41,8 +41,9 @@ class LoaderCalls(Protocol):
         """Called before the first batch is read. If the script replays an epoch, restores the random generators."""
 
     def reads(self, loader: int, mark: int) -> None:
-        """Called with a hash (``mark``) of a stream's first batch, or of an epoch's order of samples. It should be the
-        same on all workers."""
+        """Reports a hash (``mark``) of a stream's first batch or of an epoch's sample order, to check that all workers
+        read the same data.
+        """
 
     def fetched(self, loader: int) -> None:
         """Called for each batch that this worker reads, but not for repeated batches."""
@@ -54,13 +55,13 @@ class LoaderCalls(Protocol):
         """Called when the script asks for the next batch, so between two optimizer steps."""
 
     def needs_ghost(self, loader: int) -> bool:
-        """Called when this worker has no batch left. True if the script needs a dummy batch to run without errors."""
+        """Called when this worker has no batch left. True if the script's loop must still get one dummy batch."""
 
     def leases(self, loader: int) -> LeaseCalls | None:
         """Returns the batch reservations for a training epoch with ``--assign lease``, otherwise None."""
 
     def turns(self, loader: int) -> Turns | None:
-        """Returns what chooses the batches of a training epoch with ``--batches-per-step``, otherwise None."""
+        """Returns the object that picks this worker's batches in each step (``--batches-per-step``), otherwise None."""
 
     def has_stepped(self, loader: int) -> bool:
         """True if the script has called ``optimizer.step()`` during its last iteration over this loader."""
@@ -69,11 +70,12 @@ class LoaderCalls(Protocol):
         """True if the script began its last iteration over this loader in evaluation mode, or without gradients."""
 
     def more(self, loader: int) -> bool:
-        """Called when this worker has read all its batches. Blocks until other workers leave batches to this worker
-        (returns True), or until the epoch is over (returns False)."""
+        """Called when this worker has read all its batches. Blocks until it is given batches of other workers (returns
+        True), or until the epoch is over (returns False).
+        """
 
     def verdict(self, loader: int) -> bool | None:
-        """Returns whether this worker's latest gradient was applied; None if no gradient is new since the last call."""
+        """Returns whether this worker's latest gradient was applied; None if it has sent none since the last call."""
 
     def pending(self, loader: int) -> Pending | None:
         """Returns the batches that may have to be repeated; None if gradients are never dropped."""
@@ -89,24 +91,26 @@ class LeaseCalls(Protocol):
     """Reserves batches of an epoch one by one, so that a faster worker gets more (``--assign lease``)."""
 
     def draw(self, total: int | None, at_least: int = 0) -> int | None:
-        """Reserves a batch and returns its number, at least ``at_least``; None if no batch is left."""
+        """Reserves a batch with index >= ``at_least`` and returns the index; None if no batch is left."""
 
     def drop(self) -> None:
         """Cancels the latest reservation, since the data ended before that batch."""
 
     def begin_lease(self) -> bool:
-        """Called when the script gets its oldest unread batch. Returns False if another worker has taken that batch."""
+        """Marks the oldest reserved batch as passed to the script. Returns False if another worker has stolen it."""
 
     def has_more(self) -> bool | None:
-        """Reserves another batch for this worker. False if no batch is left; None if this process cannot know."""
+        """Returns whether this worker gets another batch, and reserves that batch; None if this process cannot know."""
 
     def draw_ahead(self) -> None:
-        """Called before the first ``draw`` if the loader will reserve batches before the script asks for them."""
+        """Announces that the loader prefetches, and so reserves batches early. Called before the first reservation."""
 
 
 class _BegunLater:
-    """Implements ``LeaseCalls`` for a loader that is read one batch ahead. The reader calls the real ``begin_lease``
-    when the script gets the batch. Until then another worker may take the batch, and no step counts it."""
+    """Wraps the batch reservations of a loader that prefetches one batch, and makes ``begin_lease`` a no-op.
+
+    The real ``begin_lease`` is called when the script gets the batch. Until then another worker may steal it.
+    """
 
     def __init__(self, leases: LeaseCalls) -> None:
         leases.draw_ahead()
@@ -133,7 +137,8 @@ class Pending:
 
     def __init__(self) -> None:
         self._items: list[Item] = []
-        self._before: int | None = 0  # how many ``_items`` are of earlier epochs; None if this epoch sent a gradient
+        # Number of ``_items`` from earlier epochs; None once this epoch has sent a gradient.
+        self._before: int | None = 0
 
     def begin_pass(self) -> None:
         self._before = len(self._items)
@@ -157,26 +162,27 @@ class WorkerLoader(ABC):
     """Yields one worker's batches of a loader. Each iteration is an epoch or an evaluation."""
 
     seen: Callable[[Any], Any] | None = None  # called with each batch; returns the batch for the script
-    # Called with each batch before ``seen``, one batch early if possible: coming(0), coming(1), seen(0), coming(2), ...
-    # The script may never get that batch: after a ``break``, or if another worker takes its lease.
+    # Prefetch hook, called with each batch before ``seen``; if possible, one batch before the script gets it. The
+    # script may never get that batch: after a ``break``, or if another worker steals it.
     coming: Callable[[Any], None] | None = None
-    # False if ``coming`` gets each batch only just before ``seen``, as it does with dummy and repeated batches, with
-    # ``--batches-per-step`` and with served batches.
+    # True if the loader may be read one batch ahead, for the prefetch hook ``coming``. Dummy, repeated and served
+    # batches, and those of ``--batches-per-step``, are never read ahead.
     _may_look_ahead = False
-    _may_reuse_buffers = False  # True if reading a batch may overwrite the one before, which is therefore copied
-    # Called before each pass. Returns None, or the batches for a copy of the script, in a forked process.
+    _may_reuse_buffers = False  # True if reading a batch may overwrite the previous one, which must then be copied
+    # Hook called before each loop over the loader. In a forked copy of the script, it returns the batches to yield
+    # instead; otherwise None.
     before_pass: Callable[[Any], Iterator[Any] | None] | None = None
 
     def __init__(self, index: int, passes: LoaderCalls) -> None:
         self._index, self._passes = index, passes
-        self._number = 0  # how often the script has iterated over this loader
+        self._number = 0  # number of loops that the script has begun over this loader
         self._is_open = False  # True while the script iterates over this loader
         self._has_one = False  # True if the script gets only one dummy batch
         self._given = 0  # number of batches that the script got in this iteration
         self._fetched = 0  # number of batches read or skipped in this worker's current shard of the epoch
         self._leases: LeaseCalls | None = None
         self._again: Sized = ()  # batches to repeat, since their gradient was not applied
-        self._is_announced = False  # True if ``coming`` has had the batch that is on its way to the script
+        self._is_announced = False  # True if the prefetch hook ``coming`` was already called with the next batch
 
     @abstractmethod
     def batches(self, leases: LeaseCalls | None, skip: int = 0, /) -> Iterator[Item]:
@@ -212,14 +218,16 @@ class WorkerLoader(ABC):
         return batches if self.seen is None else map(self.seen, batches)
 
     def _announce_late(self, batch: Any) -> Any:
-        """Calls ``coming`` with a batch that the script gets now, unless the batch was read ahead."""
+        """Calls the prefetch hook ``coming`` with the batch that the script gets now, unless that was done earlier."""
         is_announced, self._is_announced = self._is_announced, False
         if self.coming is not None and not is_announced:
             self.coming(batch)
         return batch
 
     def one_pass(self) -> Iterator[Any]:
-        """Yields this worker's batches of one epoch or evaluation. Reports its end, also after a ``break``."""
+        """Yields this worker's batches of one epoch or evaluation. Tells the worker when it ends, also by a
+        ``break``.
+        """
         if self.before_pass is not None and (batches := self.before_pass(self)) is not None:
             yield from batches
             return
@@ -228,13 +236,13 @@ class WorkerLoader(ABC):
         self._number = number = self._number + 1
         ahead.end_deferred()
         training = passes.begin_loop(index, length_of(self))
-        was_over = passes.over  # if so, this loop is an evaluation, or gets one dummy batch
+        was_over = passes.over  # if training has ended, this loop is an evaluation or gets one dummy batch
         has_ended = False
         self._open(passes.leases(index) if training else None, has_one=not training)
         given = self._mine() if training else self.batches(None)
         if training and (pending := passes.pending(index)) is not None:
             given = self._with_repeated(given, pending)
-        elif training:  # not with ``pending``: its references to batches look like reading ahead
+        elif training:  # read-ahead detection would mistake batches kept for repeating for prefetched ones
             ahead.begin_reading(index)
         try:
             for batch, samples in given:
@@ -269,7 +277,7 @@ class WorkerLoader(ABC):
         self._again = ()
 
     def _mine(self) -> Iterator[Item]:
-        """Yields this worker's batches, and batches that other workers leave to this worker during the epoch."""
+        """Yields this worker's batches, and then any that are reassigned to it from other workers during the epoch."""
         index, passes, leases = self._index, self._passes, self._leases
         more = True
         while more:
@@ -280,13 +288,15 @@ class WorkerLoader(ABC):
                 self._fetched += 1
                 yield item
             is_kept = passes.ahead.end_reading(index)
-            # Do not wait here if the script has still to train on a batch: other workers may wait for its step.
+            # Do not wait for more batches while the script still has one to train on: other workers may be waiting for
+            # that step.
             may_wait = not is_kept and (leases is not None or not passes.ahead.held(index))
             more = may_wait and passes.more(index)
 
     def _one_ahead(self, leases: LeaseCalls | None, skip: int, coming: Callable[[Any], None]) -> Iterator[Item]:
-        """Yields the same as ``batches``, but first reads the following batch and calls ``coming`` with it. Keeps no
-        earlier batch than the script's current one: ``read_ahead.py`` must see when the script drops a batch."""
+        """Yields this worker's batches, reading one ahead and passing it to the prefetch hook ``coming``. Holds no
+        reference to older batches, since ``read_ahead.py`` must see when the script drops one.
+        """
         items = self.batches(None if leases is None else _BegunLater(leases), skip)
         held = deque[Item]()
 
@@ -338,5 +348,6 @@ def _copy_last(items: deque[Item]) -> bool:
 def length_of(loader: Any) -> int | None:
     try:
         return len(loader)
-    except (TypeError, NotImplementedError, AttributeError):  # a subclass has not called DataLoader.__init__
+    # AttributeError: a subclass has not called DataLoader.__init__.
+    except (TypeError, NotImplementedError, AttributeError):
         return None

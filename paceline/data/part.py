@@ -16,14 +16,15 @@ from paceline.protocol.deals import Deal
 
 
 class BatchSizes(Protocol):
-    """What a worker knows about the sizes of batches with ``--balance``."""
+    """Provides the per-worker batch sizes that ``--balance`` chooses."""
 
     def window_sizes(self, loader: int, epoch: int, deal: int) -> SizesOf | None:
-        """Returns how to divide the windows of an epoch that begins now; None if its batches stay equal. ``deal``:
-        number of the division among workers, from 0."""
+        """Returns a function from a global batch's index to each worker's batch size, for an epoch that begins now;
+        None if the sizes stay equal. ``deal``: how many times the epoch has been resharded.
+        """
 
     def cuts(self, loader: int, epoch: int, deal: int) -> Cuts:
-        """Returns how an epoch's windows were divided."""
+        """Returns an epoch's changes of batch sizes, as (index of the first global batch, each worker's size)."""
 
 
 @dataclass(frozen=True)
@@ -37,12 +38,13 @@ class Part:
     trained: tuple[
         tuple[TrainedBatches, ...], ...
     ] = ()  # for each loader: batches trained on before the run was resumed
-    before: tuple[tuple[int, ...], ...] = ()  # for each earlier division: number of batches trained on, by shard
-    sizes: BatchSizes | None = field(default=None, compare=False)  # only with ``--balance``
-    splits: bool = False  # with ``--split-batches``
-    averages: bool = True  # False if a worker's batch can become an update of its own: at quorum, bounded and async
-    per_step: int = 0  # ``--batches-per-step``; 0 without it
-    old_orders: frozenset[tuple[int, int]] = frozenset()  # (loader, epoch) begun by version 0.1.0: see ``order_seed``
+    before: tuple[tuple[int, ...], ...] = ()  # for each earlier sharding of this epoch: batches trained on per shard
+    sizes: BatchSizes | None = field(default=None, compare=False)  # per-worker batch sizes; only with ``--balance``
+    splits: bool = False  # True with ``--split-batches``
+    averages: bool = True  # False if a step need not average over all workers (``--pace`` quorum, bounded, async)
+    per_step: int = 0  # the value of ``--batches-per-step``; 0 if it is not set
+    # The (loader, epoch) pairs begun by paceline 0.1.0, which shuffled all loaders with the same seed.
+    old_orders: frozenset[tuple[int, int]] = frozenset()
 
     @staticmethod
     def of_worker(job: Job, rank: int, trained: tuple[tuple[TrainedBatches, ...], ...]) -> Part:
@@ -62,7 +64,7 @@ class Part:
 
     @property
     def sharing(self) -> int:
-        """Among how many workers the epoch's last batches are cut (``assign.cut``)."""
+        """The number of workers among which the samples of an epoch's incomplete last step are split."""
         return self.workers if self.averages else 1
 
     @property
@@ -72,12 +74,14 @@ class Part:
 
     @property
     def of_steps(self) -> Part:
-        """The first of ``per_step`` shards. The epoch is cut as for that many workers."""
+        """Shard 0 of the epoch, as if there were one worker for each batch of a step (``--batches-per-step``)."""
         return replace(self.whole, workers=self.per_step)
 
     def cut_by(self, loader: int, size: int) -> Part:
-        """Returns this shard for a loader with batch size ``size``, 0 if unknown. In a resumed run, each worker skips
-        the batches that it has trained on. If the batch size has changed, the rest of the epoch is divided again."""
+        """Returns this shard, adjusted to the loader's batch size ``size`` (0 if unknown). In a resumed run, each
+        worker skips the batches that it has trained on; if the batch size has changed, the rest of the epoch is
+        resharded.
+        """
         if loader >= len(self.trained):
             return self
         known = tuple(one for one in self.trained[loader] if not one.is_shared_alike or one.has_other_size(size))
@@ -89,7 +93,7 @@ class Part:
         return known[-1] if known and known[-1].is_shared_alike else None
 
     def trained_in(self, loader: int, epoch: int) -> tuple[TrainedBatches, ...]:
-        """Returns which batches were trained on in this epoch: one record for each division among workers."""
+        """Returns which batches of this epoch were already trained on: one record for each time it was resharded."""
         known = [one for one in self.trained[loader] if one.epoch == epoch] if loader < len(self.trained) else []
         for number, done in enumerate(self.before):
             counted = done if number else since_resume(self.dealt_anew(loader), epoch, done)
@@ -109,28 +113,34 @@ class Part:
         return tuple(known)
 
     def order_seed(self, loader: int, epoch: int, first: int = 0) -> int:
-        """Returns the seed from which all workers draw a loader's order in this epoch. Loaders have different seeds: a
-        script may read two side by side, or make a new one for each epoch. Version 0.1.0 gave all the same. ``first``:
-        the first loader with the same random generator."""
+        """Returns the seed with which all workers shuffle a loader in this epoch.
+
+        It differs between loaders, since a script may read two side by side, or make a new one for each epoch. Epochs
+        begun by version 0.1.0 keep one seed for all loaders. ``first``: the index of the first loader with the same
+        RNG.
+        """
         number = 0 if (loader, epoch) in self.old_orders else loader - first
         return epoch_seed(epoch_seed(self.seed, number) if number else self.seed, epoch)
 
     def deal(self, loader: int, epoch: int) -> int:
-        """Returns how often this epoch's batches were divided among workers before."""
+        """Returns how many times this epoch has been resharded among the workers."""
         return len(self.trained_in(loader, epoch))
 
     def mine(self, numbers: np.ndarray, total: int | None, epoch: int, deal: int = 0) -> np.ndarray:
-        """Returns bool[k]: True for each sample or batch number of this worker. ``owners`` explains the arguments."""
+        """Returns a mask of the sample or batch indices in ``numbers`` that belong to this worker
+        (``assign.owners``).
+        """
         return np.asarray(owners(self.assign, numbers, total, self.workers, self.seed, epoch, deal) == self.rank)
 
     def owns_batch(self, ordinal: int, total: int | None, epoch: int, deal: int = 0) -> bool:
-        if self.assign == "round_robin":  # without numpy, which takes 15 microseconds
+        if self.assign == "round_robin":  # fast path: the numpy version takes 15 microseconds
             return ordinal % self.workers == self.rank
         return bool(self.mine(np.array([ordinal]), total, epoch, deal)[0])
 
     def pieces(self, loader: int, epoch: int) -> int:
-        """Returns into how many pieces each of the script's batches is divided: one for each worker, also for those
-        that have left during the epoch. Without ``--split-batches``, returns 1."""
+        """Returns the number of slices per batch: 1 without ``--split-batches``, else one for each worker, including
+        workers that have left during the epoch.
+        """
         trained = self.trained_in(loader, epoch) if self.splits else ()
         return (trained[0].workers if trained else self.workers) if self.splits else 1
 
@@ -145,7 +155,7 @@ class Part:
         return int(self.mine(np.arange(batches), batches, epoch).sum())
 
     def rest(self, loader: int, epoch: int, batches: Iterable[Any], total: int | None, size: int = 0) -> Iterable[Any]:
-        """Returns the batches of an epoch that were not trained on. ``total``: number of ``batches``, or None."""
+        """Returns the epoch's batches that were not trained on. ``total``: the length of ``batches``, if known."""
         for trained in self.trained_in(loader, epoch):
             batches = trained.batches_left(batches, total, size)
         return batches

@@ -1,6 +1,6 @@
-"""Divides the script's batches into pieces, one for each worker (``--split-batches``).
+"""Splits each of the script's batches into slices (*pieces*), one for each worker (``--split-batches``).
 
-If the last batch of an epoch has fewer samples than there are workers, some of its pieces are empty.
+If the last batch of an epoch has fewer samples than there are workers, some of its slices are empty.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from paceline.errors import ConfigError
 
 
 def cut_into_pieces(bounds: NDArray[np.int64], pieces: int) -> NDArray[np.int64]:
-    """Returns the bounds of the pieces of batches. Batch i has the samples [bounds[i], bounds[i + 1])."""
+    """Splits each batch [bounds[i], bounds[i + 1]) into ``pieces`` slices, and returns the bounds of all slices."""
     sizes = np.diff(bounds)
     _check(int(sizes[:-1].min(initial=pieces)), pieces)
     return np.append(bounds[:-1, None] + np.arange(pieces) * sizes[:, None] // pieces, bounds[-1])
 
 
 def in_pieces(batches: Iterable[Sequence[Any]], pieces: int) -> Iterator[Sequence[Any]]:
-    """Yields the pieces of batches that are lists of samples, or of their numbers."""
+    """Splits each batch, a list of samples or of their indices, into ``pieces`` slices, and yields the slices."""
     before = pieces
     for batch in batches:
         _check(before, pieces)
@@ -36,7 +36,9 @@ def in_pieces(batches: Iterable[Sequence[Any]], pieces: int) -> Iterator[Sequenc
 
 
 def collated_in_pieces(batches: Iterable[Any], pieces: int, empty: list[Any]) -> Iterator[Any]:
-    """Yields the pieces of batches of tensors. Instead of an empty piece, yields a sample, and adds it to ``empty``."""
+    """Splits each collated batch into ``pieces`` slices, and yields them. An empty slice is replaced by one dummy
+    sample, which is also appended to ``empty``.
+    """
     size = pieces
     for batch in batches:
         _check(size, pieces)
@@ -63,7 +65,7 @@ def _check(size: int, pieces: int) -> None:
 
 
 def take(batch: Any, size: int, rows: Sequence[int]) -> Any:
-    """Returns these samples of a batch of ``size``: rows of tensors, and items of lists that have one for each."""
+    """Selects the samples ``rows`` from a batch of ``size`` samples, in its tensors, arrays and per-sample lists."""
 
     def is_list_of_samples(value: Any) -> bool:
         if not isinstance(value, list | tuple) or len(value) != size:

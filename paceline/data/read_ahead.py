@@ -18,7 +18,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from paceline.data.count import values_in
 
-_MOST = 64  # after this many batches without a gradient, a script that drops its batches is not training
+_MOST = 64  # a script that reads this many batches without a gradient, and frees them, is not training
 
 
 class _ReadBatch:
@@ -45,11 +45,11 @@ def _weakly(value: Any) -> Callable[[], bool] | None:
 
 
 class ReadAhead:
-    """Finds out which batch a script trains on, for all its loaders.
+    """Tracks which batch a script trains on, even if it prefetches from its loaders.
 
-    ``marks()`` returns a value that changes with each new gradient. ``tell(loader, samples, ahead)`` is called when a
-    script is found to read ahead: it trains on a batch of ``samples``, and has read ``ahead`` more samples.
-    ``is_within(loader)``: True if the script reads this loader in a loop over another one, as for an evaluation.
+    ``marks()`` returns a value that changes with each new gradient. ``tell(loader, samples, ahead)`` is called when
+    prefetching is detected: the script trains on ``samples`` samples, and has read ``ahead`` more.
+    ``is_within(loader)``: True if the script reads this loader inside a loop over another one, as for an evaluation.
     """
 
     def __init__(
@@ -60,11 +60,11 @@ class ReadAhead:
     ) -> None:
         self._marks, self._tell, self._is_within = marks, tell, is_within
         self._first: dict[int, list[_ReadBatch]] = {}  # loader -> batches read before an epoch's first gradient
-        self._before: object = None  # result of ``marks()`` when the epoch began
+        self._before: object = None  # the gradient marker ``marks()`` at the epoch's start; a new gradient changes it
         self._held: dict[
             int, deque[_ReadBatch]
         ] = {}  # loader -> batches that the script has read, and will train on later
-        # Loader that the script has read to its end -> (current batch, function to call with the next batch's size).
+        # For loaders that the script has exhausted: (the batch being trained on, a callback for the next batch's size).
         self._last: dict[int, tuple[_ReadBatch, Callable[[int], None]]] = {}
         self._ends: list[Callable[[], None]] = []
         self._sums: set[int] = set()  # lines at which the script has called ``run.sum`` in this epoch
@@ -78,7 +78,9 @@ class ReadAhead:
             self._before = self._marks()
 
     def note_batch(self, loader: int, batch: Any, samples: int) -> int:
-        """Called when the script reads a batch. Returns the size of the one it now trains on, maybe an earlier one."""
+        """Records that the script has read a batch. Returns the size of the batch that it now trains on, which is an
+        earlier one if it prefetches.
+        """
         if held := self._held.get(loader):
             held.append(_ReadBatch(batch, samples))
             return held.popleft().samples
@@ -91,7 +93,7 @@ class ReadAhead:
         return samples
 
     def use(self) -> None:
-        """Checks if the script reads ahead. Called before it clears or clips gradients, or takes an optimizer step."""
+        """Detects whether the script prefetches batches. Called before it zeroes or clips gradients, or steps."""
         for loader, first in self._first.items():
             while len(first) > 1 and first[0].is_gone:
                 del first[0]  # the script has dropped this batch without training
@@ -120,8 +122,9 @@ class ReadAhead:
         return len(self._held.get(loader, ()))
 
     def defer_end(self, loader: int, come: Callable[[int], None], end: Callable[[], None]) -> None:
-        """Called when the script has read the last batch, but still trains on earlier batches. Calls ``come`` with the
-        number of samples of each of these batches, and ``end`` after the last one."""
+        """Postpones the end of an epoch whose loader is exhausted while prefetched batches remain. Calls ``come`` with
+        the size of each of these batches, and ``end`` after the last one.
+        """
         self._compute_on_next(loader, come)
         self._ends.append(end)
 
@@ -137,7 +140,9 @@ class ReadAhead:
             self._ends.pop(0)()
 
     def reach(self, line: int) -> None:
-        """Called at each ``run.sum``. If its ``line`` is new in this epoch, the training loop has ended."""
+        """Called at each ``run.sum``. A call from a source line that is new in this epoch shows that the training loop
+        has ended, so postponed epoch ends are run.
+        """
         if line not in self._sums:
             self.end_deferred()
         self._sums.add(line)

@@ -1,4 +1,4 @@
-"""Seeds the random numbers that a script draws without naming a generator: torch's, numpy's and Python's own."""
+"""Seeds the global RNGs of torch, numpy and Python."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import numpy as np
 import torch
 
 T = TypeVar("T")
-_APART = 0x9E3779B97F4A7C15  # far from 1: a script may set the seeds 42, 43, ... one after another
+# Offset between derived seeds. It is large, so they do not collide if a script uses seeds 42, 43, ...
+_APART = 0x9E3779B97F4A7C15
 
 
 def seed_all(seed: int) -> None:
@@ -24,7 +25,7 @@ def seed_all(seed: int) -> None:
 def seed_draws(seed: int, stream: int) -> None:
     """Seeds torch, numpy and Python with random stream number ``stream`` of ``seed``. Takes a twentieth of the time of
     ``seed_all``, which also prepares devices that are not in use."""
-    drawn = (seed + (stream + 1) * _APART) % 2**63  # the lowest 32 bits, which generators use, differ for all streams
+    drawn = (seed + (stream + 1) * _APART) % 2**63  # RNGs use only the low 32 bits, which differ between streams
     torch.default_generator.manual_seed(drawn)
     random.seed(drawn)
     np.random.seed(drawn % 2**32)
@@ -34,14 +35,14 @@ def seed_draws(seed: int, stream: int) -> None:
 
 
 class OwnSeeds:
-    """Makes each worker draw its own random numbers, reproducibly. Worker 0's numbers do not change."""
+    """Gives each worker its own reproducible RNG seeds. Worker 0 keeps the script's seeds."""
 
     def __init__(self, rank: int) -> None:
         self._rank = rank
-        self._seed: int | None = None  # torch's seed since this worker draws its own numbers
+        self._seed: int | None = None  # the torch seed that this object set last
 
     def draw(self) -> None:
-        """Call it when workers must draw different numbers: at first, and after the script may have set a seed."""
+        """Reseeds the global RNGs by rank, unless already done. Call it again after the script may have set a seed."""
         if self._rank and torch.initial_seed() != self._seed:
             self._seed = (torch.initial_seed() + self._rank * _APART) % 2**63
             torch.manual_seed(self._seed)
@@ -65,8 +66,9 @@ def seeded(seed: int, *generators: torch.Generator) -> Iterator[None]:
 
 
 def drawn_alike(start: Callable[[], Iterator[T]], seed: int, *generators: torch.Generator) -> Iterator[T]:
-    """Yields the items of ``start()``, with random numbers seeded as in ``seeded``. All workers get the same items,
-    whatever random numbers their scripts draw between two items."""
+    """Yields the items of ``start()`` under a separate RNG state, seeded with ``seed``. So all workers get the same
+    items, whatever random numbers their scripts draw between two items.
+    """
     with seeded(seed, *generators):
         iterator = start()
         own = _states(generators)

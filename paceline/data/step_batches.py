@@ -1,6 +1,6 @@
-"""Reads any batch of an epoch by its number, with ``--batches-per-step V``. Step k has the batches [k V, k V + V).
+"""Reads any batch of an epoch by its index, with ``--batches-per-step V``. Step k has the batches [k V, k V + V).
 
-Random numbers are seeded for each batch, so that augmentations and dropout do not depend on the worker that reads it.
+The RNGs are seeded for each batch, so that augmentations and dropout do not depend on the worker that reads it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Item: TypeAlias = "tuple[Any, int]"  # a batch and its number of samples
 class StepReader(Protocol):
     """Reads the batches of one epoch. Steps are numbered from 0, and are read in rising order."""
 
-    reads_ahead: bool  # True if reading another batch than the expected one takes long
+    reads_ahead: bool  # True if batches are prefetched, so that reading an unexpected one is slow
 
     def count(self, step: int) -> int:
         """Returns the number of batches in this step; 0 after the last step."""
@@ -34,12 +34,13 @@ class Turns(Protocol):
     """Tells a loader which batches of a step its worker computes."""
 
     def of_step(self, count: int, reads_ahead: bool) -> Iterator[Turn]:
-        """Yields this worker's turns in a step of ``count`` batches, until the script has taken the step. Raises
-        NotTrained, ConfigError."""
+        """Yields which of a step's ``count`` batches this worker computes next, until the script has taken the step.
+        Raises NotTrained, ConfigError.
+        """
 
 
 class NotTrained(Exception):
-    """The script has computed no gradient of the first batch: it reads the loader for another purpose."""
+    """Raised if the script computes no gradient for the first batch, so it is not training on this loader."""
 
 
 def in_steps(reader: StepReader, turns: Turns, first: int, begins: Callable[[], None]) -> Iterator[Item]:
@@ -59,7 +60,9 @@ def in_steps(reader: StepReader, turns: Turns, first: int, begins: Callable[[], 
 
 
 def _rest_in_turn(reader: StepReader, first: int, turn: Turn) -> Iterator[Item]:
-    """Yields this worker's share of the batches that follow ``turn`` in step ``first``."""
+    """Yields this worker's remaining batches of the epoch, assigned round-robin. Starts in step ``first``, and skips
+    the batch of ``turn``, which was already read.
+    """
     for step in count_up(first):
         count = reader.count(step)
         if not count:
@@ -70,8 +73,9 @@ def _rest_in_turn(reader: StepReader, first: int, turn: Turn) -> Iterator[Item]:
 
 
 class StreamSteps:
-    """Reads batches that come only one after the other. Every worker reads all, and keeps those of the current step.
-    ``samples``: counts the samples of a batch. ``seed``: of the epoch."""
+    """Reads a stream's batches step by step. Every worker reads all of them, and keeps those of the current step.
+    ``samples`` counts the samples of a batch. ``seed``: the epoch's seed.
+    """
 
     reads_ahead = False
 
@@ -93,8 +97,8 @@ class StreamSteps:
 class NumberedLoader:
     """A DataLoader whose batches can be read in any order.
 
-    ``numbers``: what its sampler yields for each batch of the epoch. ``read``: iterates over the loader with a sampler
-    that the given function makes. ``samples``: counts the samples of a batch, given the batch and its ``numbers``.
+    ``numbers``: the sample indices of each batch of the epoch. ``read(make_sampler)`` iterates over the loader with
+    that sampler. ``samples(batch, indices)`` counts the samples of a batch.
     """
 
     numbers: Sequence[Any]
@@ -104,8 +108,9 @@ class NumberedLoader:
 
 
 class LoaderSteps:
-    """Reads the batches of a DataLoader. Its processes read ahead those that this worker gets if no worker joins or
-    leaves; any other batch starts them again. ``seed``: of the epoch."""
+    """Reads a DataLoader's batches by step and index. Its processes prefetch the batches that this worker gets if no
+    worker joins or leaves; asking for any other batch restarts them. ``seed``: the epoch's seed.
+    """
 
     def __init__(self, loader: NumberedLoader, per_step: int, seed: int) -> None:
         self._loader, self._per_step, self._seed = loader, per_step, seed
@@ -160,14 +165,15 @@ class LoaderSteps:
         return (step + 1) * self._per_step + place % max(self.count(step + 1), 1)
 
     def _filled(self, number: int) -> Any:
-        """Returns the sample numbers of a batch. An empty piece of ``--split-batches`` gets one, of weight 0."""
+        """Returns a batch's sample indices. An empty slice (``--split-batches``) gets one dummy sample of weight 0."""
         numbers = self._loader.numbers[number]
         return self._loader.numbers[0][:1] if isinstance(numbers, list) and not numbers else numbers
 
 
 class _Seeded:
-    """Carries a batch's sample numbers to a DataLoader's process. torch unpickles it there just before it reads the
-    batch: that seeds the random numbers, and leaves the plain sample numbers. So the data set needs no wrapper."""
+    """A batch's sample indices, which seed the RNGs when they are unpickled. A DataLoader process unpickles them, to
+    plain indices, just before it reads the batch. So the data set needs no wrapper.
+    """
 
     def __init__(self, seed: int, stream: int, numbers: Any) -> None:
         self.arguments = seed, stream, numbers

@@ -20,13 +20,14 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class TrainedBatches:
-    """One division of an epoch's batches: worker ``w`` has trained on the first ``done[w]`` of its batches.
+    """Records the progress of an epoch before it was resharded: worker ``w`` trained on its first ``done[w]`` batches.
 
-    With ``--assign lease``, all batches below number ``first`` were trained on, except those in ``before``. ``deal``:
-    how often the epoch was divided before. ``size``: the loader's batch size at that time, 0 if unknown.
-    ``is_shared_alike``: the resumed run divides batches in the same way, so only another batch size needs this record.
-    ``cuts``: the sizes of batches with ``--balance``. ``is_uncut``: the last batches were not cut into one for each
-    worker. ``has_old_order``: version 0.1.0 began the epoch (``Part.order_seed``).
+    With ``--assign lease``, all batches below index ``first`` were trained on, except those in ``before``.
+
+    ``deal``: the number of earlier reshardings. ``size``: the batch size at that time, 0 if unknown.
+    ``is_shared_alike``: the resumed run shards in the same way, so this record matters only if the batch size changes.
+    ``cuts``: the batch sizes chosen by ``--balance``. ``is_uncut``: the last step's samples were not split among all
+    workers. ``has_old_order``: the epoch was shuffled by version 0.1.0.
     """
 
     epoch: int
@@ -45,7 +46,7 @@ class TrainedBatches:
 
     @property
     def sharing(self) -> int:
-        """Among how many workers the last batches were cut."""
+        """The number of workers among which the samples of the epoch's incomplete last step were split."""
         return 1 if self.is_uncut else self.workers
 
     def has_other_size(self, size: int) -> bool:
@@ -64,8 +65,9 @@ class TrainedBatches:
                 yield batch
 
     def samples_left(self, order: np.ndarray, size: int, total: int, *, drop_last: bool = False) -> np.ndarray:
-        """Returns the samples that were not trained on. ``order``: the epoch's sample numbers, int64[n], cut into
-        batches of ``size``. ``total``: the number of samples in the data set."""
+        """Returns the samples that were not trained on. ``order``: the epoch's sample indices, int64[n], cut into
+        batches of ``size``. ``total``: the number of samples in the data set.
+        """
         size = self.size or size
         trained = np.zeros(len(order), dtype=bool)
         if self.assign in ("round_robin", "lease"):
@@ -81,7 +83,9 @@ class TrainedBatches:
         return order[~trained]
 
     def _by_ordinal(self, total: int | None) -> Callable[[int], bool]:
-        """Returns a function that tells whether a batch was trained on. Call it for all batch numbers, in order."""
+        """Returns a function that tells whether a batch was trained on. It must be called for each batch index in
+        order.
+        """
         if self.assign == "lease":
             before = set(self.before)
             return lambda ordinal: ordinal < self.first and ordinal not in before

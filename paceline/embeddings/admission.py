@@ -15,17 +15,21 @@ import numpy as np
 from paceline.embeddings.row_records import damaged
 from paceline.embeddings.table_spec import MAX_DISTINCT_IDS, SHARDS, Array, TableSpec, mixed, shards
 
-EARLY_SHARE = 0.05  # of new ids that may be admitted at their first occurrence, before the user is warned
-_COUNTERS_PER_ID = 6.5  # gives that share: (1 - exp(-3 / 6.5)) ** 3
+EARLY_SHARE = 0.05  # the user is warned if a larger fraction of new ids gets a row at the first occurrence
+_COUNTERS_PER_ID = 6.5  # with this many, the fraction of false admissions is EARLY_SHARE: (1 - exp(-3 / 6.5)) ** 3
 _LEAST_BITS, _MOST_BITS = 10, 21  # a shard has 2^bits counters
-_LEAST_IDS = 160_000  # the smallest sketch is enough for so many
+_LEAST_IDS = 160_000  # number of distinct ids that the smallest sketch can count
 _SALT = np.uint64(0xA0761D6478BD642F)
-_SHIFTS = np.arange(3)[:, None] * _MOST_BITS  # the same for all sizes, so a sketch can be merged into a larger one
-_SAMPLE = 1 << 14  # counters that are read to estimate the share
+# Bit offsets of an id's three counter indices in its hash. They are equal for all sketch sizes, so a sketch can be
+# merged into a larger one.
+_SHIFTS = np.arange(3)[:, None] * _MOST_BITS
+_SAMPLE = 1 << 14  # number of counters that ``early_share`` samples
 
 
 class _SavedShard(msgspec.Struct, frozen=True, array_like=True):
-    """``data``: a packed array for each bit of the counters, or if ``is_list`` the changes that raise zeros to them."""
+    """The saved counters of one shard. ``data`` has one packed bit array for each bit of the counters; if ``is_list``,
+    it has the index and value of each nonzero counter instead.
+    """
 
     shard: Annotated[int, msgspec.Meta(ge=0, lt=SHARDS)]
     bits: Annotated[int, msgspec.Meta(ge=_LEAST_BITS, le=_MOST_BITS)]
@@ -34,15 +38,16 @@ class _SavedShard(msgspec.Struct, frozen=True, array_like=True):
 
 
 def size_of(spec: TableSpec) -> int:
-    """Returns the number of counters, of one byte each; 0 if the table admits all ids."""
+    """Returns the number of one-byte counters in a table's sketch; 0 if every id gets a row at once."""
     wanted = int(spec.distinct_ids * _COUNTERS_PER_ID) // SHARDS
     return SHARDS << max(wanted.bit_length(), _LEAST_BITS) if spec.admit > 1 else 0
 
 
 def count(sketch: Array, ids: Array, counts: Array, admit: int) -> tuple[Array, Array]:
-    """Returns the estimated occurrences of each id so far, and the changes that add ``counts``. Writes nothing.
+    """Returns the estimated occurrences of each id so far, and the counter updates that would add ``counts``.
 
-    A counter stops at ``admit - 1``. A change is an int64: the counter's place, then 8 bits with its new value."""
+    Does not change the sketch. A counter stops at ``admit - 1``. An update is an int64: ``index << 8 | new value``.
+    """
     hashes, size = mixed(ids.view(np.uint64) ^ _SALT).view(np.int64), len(sketch) // SHARDS
     places = shards(ids) * size + ((hashes >> _SHIFTS) & (size - 1))
     before = np.minimum(sketch[places].min(axis=0).astype(np.int64), admit - 1)
@@ -55,14 +60,16 @@ def raise_counters(sketch: Array, changes: Array) -> None:
 
 
 def early_share(sketch: Array, ids: Array, admit: int) -> float:
-    """Estimates the share of new ids that would be admitted at their first occurrence, in the shards of some ids."""
+    """Estimates the fraction of new ids that hash collisions would give a row at their first occurrence. Samples the
+    counters in the shards of ``ids``.
+    """
     parts = sketch.reshape(SHARDS, -1)
     sample = parts[shards(ids[: max(_SAMPLE // parts.shape[1], 1)]), :_SAMPLE]
     return (int(np.count_nonzero(sample >= admit - 1)) / max(sample.size, 1)) ** 3
 
 
 def early_warning(name: str, spec: TableSpec) -> tuple[str, str, str]:
-    """Returns what has happened, why, and the fix, for a table whose ``early_share`` is above ``EARLY_SHARE``."""
+    """Returns the warning (what happened, why, fix) for a table that gives too many new ids a row too early."""
     more = min(10 * max(spec.distinct_ids, _LEAST_IDS), MAX_DISTINCT_IDS)
     return (
         f"{name} admits more than {EARLY_SHARE:.0%} of new ids before they have occurred {spec.admit} times",
@@ -74,7 +81,9 @@ def early_warning(name: str, spec: TableSpec) -> tuple[str, str, str]:
 
 
 def encode(sketch: Array) -> bytes:
-    """Returns the shards that have counted anything. For ``admit=2`` they take at most one bit a counter."""
+    """Serializes the sketch, without shards whose counters are all zero. With ``admit=2``, a counter needs at most one
+    bit.
+    """
     saved = []
     for shard, counters in enumerate(sketch.reshape(SHARDS, -1) if len(sketch) else ()):
         if used := np.count_nonzero(counters):
@@ -89,8 +98,9 @@ def encode(sketch: Array) -> bytes:
 
 
 def merge(sketch: Array, encoded: bytes | memoryview) -> None:
-    """Raises each counter to at least its encoded value. The encoded sketch may have another size; no estimate gets
-    lower by that. Raises ConfigError if the input is damaged."""
+    """Merges a serialized sketch into ``sketch`` by the element-wise maximum. Their sizes may differ; no estimate gets
+    lower. Raises ConfigError if the input is damaged.
+    """
     try:
         for saved in msgspec.msgpack.decode(encoded, type=list[_SavedShard]) if len(encoded) else ():
             own, counters = sketch.reshape(SHARDS, -1)[saved.shard], _decoded(saved)

@@ -23,10 +23,12 @@ _Path: TypeAlias = tuple[Any, ...]  # keys and indices from a batch to one of it
 _Slices: TypeAlias = tuple[tuple[int, int | None, int], ...]  # (start, stop, step) for each dimension
 _Layout: TypeAlias = tuple[tuple[int, ...], tuple[int, ...]]  # shape and strides
 
-_VIEW_BATCHES = 8  # a place is forgotten after this many batches without a lookup
-_COPY_BATCHES = 64  # the same for a copy's place, which is compared only in the last _TRIES of these batches
+_VIEW_BATCHES = 8  # a learned location of ids in the batch is forgotten after this many batches without a lookup
+# The same limit for ids that the script copies before the lookup. Their values are compared again only in the last
+# _TRIES of these batches.
+_COPY_BATCHES = 64
 _TRIES = 3  # batches in which a table's ids are searched by their values
-_MOST_STARTS = 64  # columns of one tensor that a search compares
+_MOST_STARTS = 64  # maximum number of start columns that a search by value tries in one tensor
 _MOST_STRUCTURES = 16
 _MOST_DEPTH = 6
 
@@ -34,15 +36,15 @@ _MOST_DEPTH = 6
 class BatchIds:
     """Guesses the ids that a script will look up with a batch. Holds only weak references to batches.
 
-    Batches of each structure (keys, dtypes and numbers of dimensions) have their own places and their own count of
-    batches. So a long evaluation with other batches does not make the places of training expire.
+    The locations of ids are learned, and expire, separately for each batch structure (keys, dtypes and numbers of
+    dimensions). So a long evaluation with other batches does not erase what was learned in training.
     """
 
     def __init__(self) -> None:
-        self._structures: dict[object, _BatchStructure] = {}  # the last one used is last
+        self._structures: dict[object, _BatchStructure] = {}  # ordered from least to most recently used
         self._current = _BatchStructure()
-        self._leaves: dict[_Path, weakref.ref[Tensor]] = {}  # of the script's current batch
-        self._in_storage: dict[int, list[_Path]] = {}  # address of a storage -> integer leaves in it
+        self._leaves: dict[_Path, weakref.ref[Tensor]] = {}  # the tensors of the script's current batch
+        self._in_storage: dict[int, list[_Path]] = {}  # storage address -> the batch's integer tensors in it
 
     def note_batch(self, batch: Any) -> None:
         """Called when the script gets a batch: tensors in any tuples, lists, mappings and objects."""
@@ -88,7 +90,7 @@ class BatchIds:
         return guessed
 
     def _search(self, known: _TablePlaces, ids: Tensor) -> None:
-        """Adds all places of the current batch whose values equal ``ids``."""
+        """Searches the current batch for slices whose values equal ``ids``, and records them in ``known``."""
         known.has_searched = True
         wanted, until = _flat_ids(ids), self._current.batches + _COPY_BATCHES
         for path, held in self._leaves.items():
@@ -97,7 +99,7 @@ class BatchIds:
                     known.add(_IdsPlace(path, readings, until, is_copy=True))
 
     def _confirm(self, place: _IdsPlace, ids: Tensor) -> None:
-        """Keeps a copy's place for longer if its values equal ``ids``."""
+        """Postpones the expiry of a learned location of copied ids, if the batch still has ``ids`` there."""
         if (leaf := self._leaves[place.path]()) is not None:
             wanted = _flat_ids(ids)
             if equal := tuple(one for one in place.readings if torch.equal(_flat_ids(_cut(leaf, one)), wanted)):
@@ -106,8 +108,11 @@ class BatchIds:
 
 @dataclass(slots=True)
 class _IdsPlace:
-    """A part of a tensor in a batch. ``readings``: slices that all gave this part so far, the likeliest first; only a
-    tensor of another width tells ``[:, :4]`` from ``[:, :-1]``. ``until``: the last batch before it is forgotten."""
+    """A location of ids in a batch: a slice of the tensor at ``path``.
+
+    ``readings``: the slice expressions that have all matched so far, the likeliest first; ``[:, :4]`` and ``[:, :-1]``
+    are equal until the tensor's width changes. ``until``: the number of the batch after which the location expires.
+    """
 
     path: _Path
     readings: tuple[_Slices, ...]
@@ -120,9 +125,10 @@ class _TablePlaces:
     """Where the ids of one table are in batches of one structure."""
 
     places: list[_IdsPlace] = field(default_factory=list)
-    tries: int = _TRIES  # searches that may still fail, one a batch
-    searches: bool = True  # True if no place was known when the current batch began, and tries are left
-    has_searched: bool = False  # in the current batch
+    tries: int = _TRIES  # how many more searches by value may fail; one is made per batch
+    # True if this batch is searched by value: no location of the ids is known, and tries are left.
+    searches: bool = True
+    has_searched: bool = False  # True if the current batch has been searched by value
 
     def add(self, new: _IdsPlace) -> None:
         self.tries = _TRIES
@@ -138,9 +144,9 @@ class _TablePlaces:
 
 @dataclass(slots=True)
 class _BatchStructure:
-    """What is known of batches of one structure."""
+    """The learned locations of ids in batches with the same keys, dtypes and numbers of dimensions."""
 
-    batches: int = 0  # how many the script has got
+    batches: int = 0  # number of batches with this structure that the script has received
     tables: dict[int, _TablePlaces] = field(default_factory=dict)
 
     def begin_batch(self) -> None:
@@ -165,7 +171,8 @@ def _collect(value: Any, path: _Path, leaves: dict[_Path, Tensor]) -> None:
             leaves[path] = value
     elif len(path) < _MOST_DEPTH:
         if isinstance(value, list | tuple):
-            is_plain = len(value) > 32 and isinstance(value[0], str | bytes | int | float)  # an item for each sample
+            # A long list of scalars or strings is not searched for tensors.
+            is_plain = len(value) > 32 and isinstance(value[0], str | bytes | int | float)
             inner: Any = () if is_plain else enumerate(value)
         else:
             inner = (value if isinstance(value, Mapping) else getattr(value, "__dict__", {})).items()
@@ -185,8 +192,9 @@ def _storage_of(tensor: Tensor) -> int:
 
 
 def _as_view(leaf: Tensor, ids: Tensor) -> tuple[_Slices, ...]:
-    """Returns the readings of the part of ``leaf`` that ``ids`` views; none if it is no such part. Both have the same
-    storage."""
+    """Returns the slice expressions that select ``ids`` from ``leaf``; empty if there are none. Both tensors must share
+    one storage.
+    """
     if leaf is ids:
         return (((0, None, 1),) * leaf.ndim,)
     if leaf.itemsize != ids.itemsize:
@@ -212,7 +220,9 @@ def _view_readings(leaf: _Layout, view: _Layout, offset: int) -> tuple[_Slices, 
 
 
 def _index_at(layout: _Layout, offset: int) -> list[int] | None:
-    """Returns the index of the element ``offset`` places behind a tensor's first one; None if the tensor has none."""
+    """Returns the index of the element at this storage offset from a tensor's first element; None if it has none
+    there.
+    """
     shape, strides = layout
     index = [0] * len(shape)
     for dim in sorted(range(len(shape)), key=strides.__getitem__, reverse=True):
@@ -222,8 +232,10 @@ def _index_at(layout: _Layout, offset: int) -> list[int] | None:
 
 
 def _readings(ranges: list[range], shape: tuple[int, ...]) -> tuple[_Slices, ...]:
-    """Returns slices that give these ranges: counted from the beginning, with the stop counted from the end, and with
-    both counted from the end. A whole dimension stays whole, so batches may be shorter and bags longer."""
+    """Returns up to three slice expressions for these ranges, with bounds counted from the start or from the end.
+
+    A dimension that is selected whole gets no bounds, so later batches may have other sizes.
+    """
     fixed, open_ended, from_end = [], [], []
     is_open = False  # True if several columns up to the last one are used, as in ``[:, 1:]``
     for one, size in zip(ranges, shape, strict=True):
@@ -238,8 +250,9 @@ def _readings(ranges: list[range], shape: tuple[int, ...]) -> tuple[_Slices, ...
 
 
 def _as_copy(leaf: Tensor, wanted: Tensor) -> list[tuple[_Slices, ...]]:
-    """Returns the readings of each part of ``leaf`` that equals ``wanted``, int64[n]: the whole tensor, or adjacent
-    columns along one dimension."""
+    """Finds the parts of ``leaf`` whose values equal ``wanted`` (int64[n]), and returns the slice expressions of each.
+    A part is the whole tensor, or adjacent columns along one dimension.
+    """
     shape, whole = leaf.shape, [range(size) for size in leaf.shape]
     if leaf.numel() == len(wanted):
         return [_readings(whole, shape)] if torch.equal(_flat_ids(leaf), wanted) else []

@@ -1,8 +1,8 @@
 """``Embedding`` and ``EmbeddingBag`` without a size: modules with a row for every 64-bit id.
 
-A lookup fetches its rows, which are then a small weight matrix for torch's own functions. The parameter ``weight`` is a
-window: after the backward pass it has the rows that the lookups have used, and ``weight.grad`` has their gradient. So
-``clip_grad_norm_`` and gradient accumulation work as with any parameter, and window_steps.py makes optimizers work.
+A lookup fetches its rows and passes them to torch's own functions as a small weight matrix. After the backward pass,
+the parameter ``weight`` holds only the rows that were looked up, and ``weight.grad`` their gradient. So
+``clip_grad_norm_`` and gradient accumulation work as with any parameter; window_steps.py makes optimizers work.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ class Embedding(nn.Module):
     A row takes memory once it has been trained. Until then its values are random in [-scale, scale), the same at each
     lookup. ``padding_idx``: an id whose vector is zero and is not trained.
 
-    ``admit``: an id gets its row in the step in which it has occurred this often in training. Until then it uses the
-    parameter ``rare``, which all such ids share. ``distinct_ids``: how many different ids training will see, with or
-    without a row; only for ``admit``. The counters take 7 to 13 bytes of a file for each. With more ids than that, over
-    5 % of new ids may be admitted early, and a warning says so.
+    ``admit``: an id gets its own row once it has occurred this many times in training. Until then it uses the parameter
+    ``rare``, which all such ids share. ``distinct_ids``: how many different ids training will see, with or without a
+    row; it sizes the occurrence counters for ``admit``, which take 7 to 13 bytes of a file per id. With more ids than
+    that, over 5 % of new ids may get a row early, and a warning says so.
 
-    ``expire``: a number of steps, or a time such as "30 days". A row that training has not used for so long is
-    untrained again, and its space is reused.
+    ``expire``: a number of steps, or a time such as "30 days". A row that training has not used for that long is reset
+    to its untrained values, and its space is reused.
     """
 
     weight: nn.Parameter
@@ -67,8 +67,8 @@ class Embedding(nn.Module):
         return F.embedding(places, rows, padding_idx=padding)
 
     def export(self, path: str | os.PathLike[str]) -> None:
-        """Writes the ids, rows, counts and last uses to a safetensors file, in pieces. Raises HostError."""
-        from paceline.embeddings.serving import export_model  # that module imports this one
+        """Streams the ids, rows, occurrence counts and times of last use to a safetensors file. Raises HostError."""
+        from paceline.embeddings.serving import export_model  # imported here to avoid a circular import
 
         export_model(self, path)
 
@@ -87,7 +87,9 @@ class Embedding(nn.Module):
 
     @_disable_dynamo  # torch.compile calls this method without compiling it
     def _look_up(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:
-        """Returns each id's place in a matrix, that matrix, and the place of ``padding_idx`` if it is among the ids."""
+        """Fetches the rows of ``ids`` into a small matrix. Returns each id's row index in it, the matrix, and the row
+        index of ``padding_idx`` (None if that id does not occur).
+        """
         if self.window.on_lookup is not None:
             self.window.on_lookup(ids)
         used, places, counts = _unique(_as_int64(ids))
@@ -95,14 +97,15 @@ class Embedding(nn.Module):
         if self.padding_idx is not None and (has_padding := bool((is_padding := used == self.padding_idx).any())):
             places, used, counts = _moved_to_end(places, is_padding), used[~is_padding], counts[~is_padding]
         rows, is_rare = self.window.rows.read(used)
-        admitted, shared = used, []  # the matrix has the admitted rows, then ``rare``, then zeros for padding
+        # The matrix has the ids' own rows, then the shared vector ``rare``, then zeros for padding.
+        admitted, shared = used, []
         if is_rare is not None:
             admitted, rows, shared = used[~is_rare], rows[~is_rare], [self.rare[None]]
             moved = _moved_to_end(torch.arange(len(used)), is_rare)
             places = torch.cat([moved, torch.tensor([len(admitted) + 1])])[places]
         rows = rows.detach().to(self.weight)
         if torch.is_grad_enabled() and self.weight.requires_grad:
-            uncounted = [counts]  # a second backward pass through the same lookup counts nothing
+            uncounted = [counts]  # popped by the first backward pass, so that a second one does not count the ids again
 
             def add(rows: Tensor) -> None:
                 self.window.add(admitted, rows, used, uncounted.pop() if uncounted else torch.zeros_like(used))
@@ -205,7 +208,7 @@ def _unique(ids: Tensor) -> tuple[Tensor, Tensor, Tensor]:
 
 
 def _moved_to_end(places: Tensor, is_removed: Tensor) -> Tensor:
-    """Returns the places in a matrix without the removed rows. Those all get the place after its last row."""
+    """Renumbers row indices for a matrix without the removed rows. Removed rows all map to one index past its end."""
     kept = (~is_removed).cumsum(0)
     return torch.where(is_removed, kept[-1:], kept - 1)[places]
 

@@ -1,4 +1,4 @@
-"""Writes tables and dense weights to one safetensors file, in pieces, since tables may be larger than memory.
+"""Streams tables and dense weights to one safetensors file, since tables may be larger than memory.
 
     users.ids        int64 [n]     in no order
     users.weight     [n, width]
@@ -39,7 +39,8 @@ from paceline.errors import ConfigError, HostError
 FORMAT = 1
 METADATA_KEY = "paceline"
 SMALL_COLUMNS = {"ids": "int64", "count": "int64", "last_step": "int64", "last_time": "float64"}
-Parts = Iterable[tuple[bytes, Iterable[Array]]]  # as ``RowSource.parts`` returns them
+# For each partition of a table: its encoded metadata, and its rows in chunks.
+Parts = Iterable[tuple[bytes, Iterable[Array]]]
 
 _PIECE_IDS = 1 << 17
 _ENTRY_BYTES = 200  # upper bound for an entry in the header, without its name and with a shape of two numbers
@@ -57,7 +58,7 @@ class LookupOptions(msgspec.Struct, frozen=True):
 
 
 class ExportedTable(msgspec.Struct, frozen=True):
-    """``steps``, ``time_s``: the number and the Unix time of the table's last step."""
+    """The metadata of one exported table. ``steps``, ``time_s``: the number and the Unix time of its last step."""
 
     spec: TableSpec
     options: LookupOptions
@@ -66,7 +67,9 @@ class ExportedTable(msgspec.Struct, frozen=True):
 
 
 class ExportContents(msgspec.Struct, frozen=True):
-    """``tables``: by the module's name in the model, "" for a table alone. ``salt``: of the indexes' hash."""
+    """The metadata of an export file. ``tables`` is keyed by module name ("" for a table exported alone). ``salt`` is
+    added to ids before they are hashed for the index.
+    """
 
     format: int
     salt: _Natural
@@ -87,8 +90,11 @@ def bytes_of(tensor: torch.Tensor) -> memoryview:
 def write_export(
     path: Path, tables: Mapping[str, tuple[Parts, LookupOptions]], dense: Mapping[str, Tensor]
 ) -> dict[str, int]:
-    """Writes the file and its folder, and returns each table's number of rows. The file is replaced at once, so a
-    process that has mapped the old one keeps its rows. Raises ConfigError, or HostError and leaves no file."""
+    """Writes an export file, creating its folder, and returns each table's number of rows.
+
+    An old file is replaced atomically, so a process that has mapped it can keep reading it. Raises ConfigError or
+    HostError; no partial file is left.
+    """
     if path.suffix.lower() in (".csv", ".parquet") or path.is_dir():
         other = path / "rows.safetensors" if path.is_dir() else path.with_suffix(".safetensors")
         raise ConfigError(f"cannot export to {path}: an export is one safetensors file", fix=f"write to {other}")
@@ -123,15 +129,17 @@ class _ExportWriter:
         names = [*dense, *tables * 8]  # a table has six tensors, and at most two for padding
         most_bytes = len(msgspec.json.encode([names, [one.shape for one in dense.values()]]))
         most_bytes += _ENTRY_BYTES * (len(names) + 1) + _TABLE_BYTES * len(tables)
-        self._start = -(-most_bytes // 64) * 64  # where the first tensor begins
-        self._size_bytes = 0  # of the tensors so far
+        self._start = -(-most_bytes // 64) * 64  # file offset of the first tensor
+        self._size_bytes = 0  # total size of the tensors written so far
         file.seek(self._start)
         for name, tensor in sorted(dense.items(), key=lambda item: -DTYPES[item[1].dtype][1]):
             file.write(tensor.data)
             self._enter(name, tensor.dtype, tensor.shape)
 
     def add_table(self, name: str, parts: Parts, options: LookupOptions) -> int:
-        """Appends a table's live rows, and returns their number. The small columns wait in files without a name."""
+        """Appends a table's unexpired rows, and returns their number. Ids, counts and times of last use are buffered in
+        temporary files until the weights are written.
+        """
         heads: list[TableHead] = []
         with ExitStack() as stack:
             columns = {key: stack.enter_context(tempfile.TemporaryFile(dir=self._folder)) for key in SMALL_COLUMNS}
@@ -181,13 +189,13 @@ class _ExportWriter:
         self._enter(name, dtype, (entries,))
 
     def _align(self) -> None:
-        """Lets the next tensor begin at a multiple of 8 bytes. The format allows no gaps, so this takes a tensor."""
+        """Pads the file to a multiple of 8 bytes. The padding is a dummy tensor, because safetensors allows no gaps."""
         if gap_bytes := -self._size_bytes % 8:
             self._file.write(bytes(gap_bytes))
             self._enter(f".padding{len(self._header)}", "uint8", (gap_bytes,))
 
     def _enter(self, name: str, dtype: str, shape: tuple[int, ...]) -> None:
-        """Names the bytes that were written since the last tensor."""
+        """Adds a header entry for the tensor whose bytes were just written."""
         if name in self._header:
             raise ConfigError(f"cannot export two tensors named {name!r}", fix="rename the parameter or buffer")
         start, self._size_bytes = self._size_bytes, self._file.tell() - self._start

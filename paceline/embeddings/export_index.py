@@ -1,8 +1,8 @@
 """The hash index of an exported table, which finds an id's row without reading the other rows.
 
-The index has 2n + 1 entries for n rows: a row's number plus 1, or 0 if the entry is free. A search begins at
-``splitmix64(id + salt) % entries`` and takes the following entries until it finds the id or a free entry. It differs
-from the index of a table in training, because it comes from a file that may be damaged, and has 8 bytes a row.
+The index has 2n + 1 entries for n rows: a row's number plus 1, or 0 if the entry is free. A search probes linearly from
+``splitmix64(id + salt) % entries``. Unlike the index used in training, this one is checked as it is read, since the
+file may be damaged, and takes only 8 bytes per row.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import numpy as np
 from paceline.embeddings.table_spec import Array, mixed
 from paceline.engine.checkpoint.safetensors import Unusable
 
-# In an index that is half full, a search is this long with a probability below 1e-80. The salt is random, so that
-# nobody can choose ids that make it longer.
+# Limit on the probes of one search. In a half-full index, a search reaches it with a probability below 1e-80. The salt
+# is random, so that nobody can choose ids that collide.
 _MOST_PROBES = 1024
 
 
@@ -23,7 +23,7 @@ def index_layout(rows: int) -> tuple[str, int]:
 
 
 def add_to_index(index: Array, salt: int, ids: Array, first_row: int) -> None:
-    """Enters int64 ids whose rows have the numbers from ``first_row`` on."""
+    """Inserts int64 ids into the hash index, with consecutive row numbers starting at ``first_row``."""
     entries, at = np.arange(first_row + 1, first_row + 1 + len(ids)), _first_entries(index, salt, ids)
     for _ in range(_MOST_PROBES):
         is_free = index[at] == 0
@@ -36,7 +36,7 @@ def add_to_index(index: Array, salt: int, ids: Array, first_row: int) -> None:
 
 
 def search_index(index: Array, salt: int, known: Array, ids: Array) -> Array:
-    """Returns the place of each id in ``known``, or -1. Raises Unusable if it finds that the index is damaged."""
+    """Returns the position of each id in ``known``, or -1. Raises Unusable if it finds that the index is damaged."""
     rows, left, at = np.full(len(ids), -1), np.arange(len(ids)), _first_entries(index, salt, ids)
     for _ in range(min(_MOST_PROBES, len(index))):
         entries = index[at]

@@ -24,12 +24,13 @@ BY_ROW = ("ids", VALUES, "count", "last_step", "last_time")  # entries of a stat
 
 
 class LocalRows:
-    """The ``RowSource`` of a script that runs alone. ``store`` also has the optimizer's state of the rows."""
+    """Holds an embedding's rows and their optimizer state in this process, when no row servers are used."""
 
     def __init__(self, spec: TableSpec) -> None:
         self.store = RowStore(spec, None)
-        self._optimizer: weakref.ref[optim.Optimizer] | None = None  # the one whose state the store has
-        self._before: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()  # those whose state was replaced
+        self._optimizer: weakref.ref[optim.Optimizer] | None = None  # the optimizer whose state is stored with the rows
+        # Earlier optimizers, whose state was dropped.
+        self._before: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()
         self._has_warned = False
 
     @property
@@ -53,7 +54,7 @@ class LocalRows:
         yield snapshot.head, _pieces(snapshot)
 
     def convert(self, dtype: torch.dtype) -> None:
-        """Gives the values and the state this dtype, as after ``model.double()``."""
+        """Converts the rows and their optimizer state to this dtype, as after ``model.double()``."""
         head, name = self.store.table.head, str(dtype).removeprefix("torch.")
         if name != head.spec.dtype:
             spec = replace(head.spec, dtype=name)
@@ -70,18 +71,20 @@ class LocalRows:
         if self.store.early_share > admission.EARLY_SHARE and not self._has_warned:
             self._has_warned = True
             what, why, fix = admission.early_warning(f"Embedding({self.spec.width})", self.spec)
-            warnings.warn(warning(what, why=why, fix=fix).removeprefix("warning: "), stacklevel=4)  # optimizer.step()
+            # Stacklevel points to the script's optimizer.step().
+            warnings.warn(warning(what, why=why, fix=fix).removeprefix("warning: "), stacklevel=4)
 
     def adopt_state(self, optimizer: optim.Optimizer, weight: Tensor) -> None:
-        """Makes the store keep this optimizer's state, and moves what the script has loaded from
-        ``optimizer.state[weight]`` into the store. Raises ConfigError if that state is for other rows."""
+        """Makes this optimizer the owner of the state stored with the rows. State that the script has loaded into
+        ``optimizer.state[weight]`` is moved there. Raises ConfigError if that state does not match the rows.
+        """
         self.convert(weight.dtype)
         if not self.has_state_of(optimizer):
             self._change_optimizer(optimizer)
         state = optimizer.state.get(weight, {})
         given = {name: value for name, value in state.items() if isinstance(value, Tensor) and value.dim() == 2}
         scalars = {name: float(value) for name, value in state.items() if name not in given and value is not None}
-        # Adagrad makes state when it is created, with step 0
+        # State with step 0 was not loaded by the script: Adagrad creates it in its constructor.
         if (given or scalars) and scalars.get("step") != 0:
             group = next(one for one in optimizer.param_groups if any(weight is its for its in one["params"]))
             self._take_state(type(optimizer), given, scalars, float(group.get("initial_accumulator_value", 0.0)))
@@ -107,7 +110,9 @@ class LocalRows:
         self.store.table.set_head(replace(head, layout=replace(head.layout, state=(), optimizer=""), scalars={}))
 
     def _take_state(self, kind: type, given: dict[str, Tensor], scalars: dict[str, float], start: float) -> None:
-        """``given`` has state for all records in their order, or for the live ones."""
+        """Stores loaded optimizer state with the rows. Each tensor in ``given`` has one row per stored row, in storage
+        order, with or without the expired ones.
+        """
         table, lengths = self.store.table, {len(values) for values in given.values()}
         has_all = lengths <= {len(self)}
         if not has_all and lengths != {live := sum(int(table.head.is_live(some).sum()) for _, some in table.pieces())}:
@@ -138,9 +143,11 @@ class LocalRows:
 
     @classmethod
     def loaded(cls, spec: TableSpec, saved: Mapping[str, Tensor], before: LocalRows | None) -> LocalRows:
-        """Returns the rows of a module's ``state_dict()``, in their order. Raises ValueError if an id occurs twice.
+        """Builds the rows from a module's ``state_dict()``, in the saved order. Raises ValueError if an id occurs
+        twice.
 
-        As with any parameter, the optimizer keeps its state: that which ``before`` has for the same ids."""
+        As with any parameter, loading keeps the optimizer's state: it is copied from ``before``, the old rows, by id.
+        """
         rows = cls(replace(spec, seed=int(saved["seed"])))
         table = rows.store.table
         head = replace(table.head, steps=int(saved["steps"]), time_s=float(saved["time"]))

@@ -28,11 +28,13 @@ from paceline.engine.checkpoint import safetensors
 from paceline.engine.checkpoint.safetensors import Unusable
 from paceline.errors import ConfigError, HostError
 
-_MAX_WIDTH = 1 << 24  # a table without rows could claim any width
+_MAX_WIDTH = 1 << 24  # limit on a row's width; the file's size does not bound it if the table is empty
 
 
 class MappedExport:
-    """``tables``: the rows by the module's name. ``dense``: the other tensors. Raises ConfigError, HostError."""
+    """A memory-mapped export file. ``tables``: each embedding's rows, by module name. ``dense``: the other tensors.
+    Raises ConfigError, HostError.
+    """
 
     def __init__(self, path: Path) -> None:
         try:
@@ -43,14 +45,16 @@ class MappedExport:
             self.tables = {name: MappedRows(path, name, contents, self.dense) for name in contents.tables}
         except Unusable as reason:
             raise _unusable(path, str(reason)) from None
-        # A lookup reads no neighbouring rows from the disk. The dense tensors come first, and are read in order.
+        # Turns off the kernel's read-ahead for the tables, whose rows are read at random. The dense tensors at the
+        # start of the file keep it.
         dense_bytes = sum(memoryview(tensor.data).nbytes for tensor in self.dense.values())
         memory.madvise(mmap.MADV_RANDOM, dense_bytes // mmap.PAGESIZE * mmap.PAGESIZE)
 
 
 class MappedRows:
-    """The ``RowSource`` of a table in an export. Threads may read at the same time. Takes its tensors out of
-    ``tensors``, and raises Unusable if they do not fit the table's description."""
+    """Reads one table's rows from a memory-mapped export; thread-safe. The constructor removes the table's tensors from
+    ``tensors``, and raises Unusable if they do not match the table's metadata.
+    """
 
     is_read_only = True
 
@@ -111,7 +115,8 @@ class MappedRows:
         for start in range(0, len(self), count := piece_rows(size_bytes)):
             values = self._values[start : start + count]
             records = np.zeros((len(values), size_bytes), np.uint8)
-            for word, column in enumerate(self._columns.values()):  # in the order of a record's first words
+            # The columns are in the order of a record's header fields.
+            for word, column in enumerate(self._columns.values()):
                 records.view(column.dtype)[:, word] = column[start : start + count]
             records[:, HEADER_BYTES : HEADER_BYTES + values.shape[1]] = values
             yield records
@@ -129,7 +134,7 @@ def copy_of(tensor: safetensors.Tensor) -> Tensor:
 
 def _mapped(path: Path) -> mmap.mmap:
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # does not wait for a pipe
+        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # O_NONBLOCK: opening a named pipe would block
     except OSError as error:
         raise ConfigError(f"cannot open {path}: {error.strerror}") from None
     try:

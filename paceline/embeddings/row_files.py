@@ -15,16 +15,18 @@ from paceline.errors import HostError
 from paceline.memory.disk_tensors import folder_on_disk
 from paceline.memory.segment import map_file
 
-PIECE_BYTES = 4 << 20  # how much of a table is in anonymous memory at once, if all rows are copied
+PIECE_BYTES = 4 << 20  # chunk size for copying a whole table, which bounds the memory used
 _LEAST_BYTES = 1 << 14
 _SPARE_BYTES = 1 << 28  # a file grows by a quarter, but reserves no more than this in advance
-_READ_AHEAD_BYTES = 1 << 17  # the kernel cuts a request to the device's read-ahead size, which is at least this
+# Size of one read-ahead request; the kernel truncates those above the device's limit, which is at least this.
+_READ_AHEAD_BYTES = 1 << 17
 
 
 class GrowingFile:
-    """A mapped file whose disk space is reserved before use, so a full disk raises HostError and not SIGBUS.
+    """A memory-mapped file whose disk space is reserved before use, so a full disk raises HostError and not SIGBUS.
 
-    Without ``folder`` or ``name``, the file has no name and ends with this object. ``data``: its bytes."""
+    If ``folder`` or ``name`` is None, the file is temporary and is deleted with this object. ``data``: its bytes.
+    """
 
     def __init__(self, folder: Path | None, name: str | None, size_bytes: int = 0) -> None:
         self._folder = folder or Path(folder_on_disk())
@@ -69,7 +71,7 @@ class GrowingFile:
         except HostError as error:
             os.ftruncate(self._descriptor, before)  # a failed reservation may have taken all free space
             raise HostError(error.what, fix="free some space there, or set TMPDIR to a larger disk") from None
-        self._memory.madvise(mmap.MADV_RANDOM)  # a row needs one page, not those around it
+        self._memory.madvise(mmap.MADV_RANDOM)  # no read-ahead: a lookup needs only the page of its row
         self.data = np.frombuffer(self._memory, np.uint8)
 
 
@@ -83,7 +85,7 @@ class RecordFile(GrowingFile):
     @property
     def records(self) -> Array:
         """A view of all reserved records: uint8 [n, record_bytes]."""
-        data = self.data  # another thread may replace it
+        data = self.data  # read once, since another thread may replace self.data
         count = len(data) // self.record_bytes
         return data[: count * self.record_bytes].reshape(count, self.record_bytes)
 
@@ -91,11 +93,11 @@ class RecordFile(GrowingFile):
         self.reserve(count * self.record_bytes)
 
     def between(self, start: int, stop: int) -> Array:
-        """Returns a view of the records ``[start, stop)``, which the caller is about to read."""
+        """Returns a view of the records ``[start, stop)``, and asks the kernel to prefetch them from disk."""
         self.read_ahead(start * self.record_bytes, stop * self.record_bytes)
         return self.records[start:stop]
 
 
 def piece_rows(record_bytes: int) -> int:
-    """Returns how many records are copied at once."""
+    """Returns the number of records in one chunk, for copying a table chunk by chunk."""
     return max(1, PIECE_BYTES // record_bytes)

@@ -14,8 +14,11 @@ from paceline.embeddings.unique_ids import with_places
 
 
 class RowGradient(NamedTuple):
-    """``ids``: int64 [n], unique. ``values``: [n, width]. ``used``: int64 [m], unique: all ids of the training lookups,
-    so ``ids`` and those that are not admitted yet. ``counts``: int64 [m], how often each of ``used`` occurred."""
+    """The gradient of some rows of a table, and how often each id was looked up.
+
+    ``ids``: int64 [n], unique. ``values``: their gradient, [n, width]. ``used``: int64 [m], unique: all ids looked up
+    in training, including those still too rare to have a row. ``counts``: int64 [m], the occurrences of each.
+    """
 
     ids: Tensor
     values: Tensor
@@ -24,8 +27,9 @@ class RowGradient(NamedTuple):
 
 
 def mean_of(gradients: Sequence[RowGradient], shares: Sequence[float]) -> RowGradient:
-    """Returns the sum of share x values, added in the order given, and the sum of the counts. Needs one gradient or
-    more. The bits of a row do not depend on the other ids."""
+    """Returns the sum of one or more gradients, weighted by ``shares`` and added in order; their counts are summed. A
+    row's result does not depend on which other ids are present, even in rounding.
+    """
     if len(gradients) == 1:
         return gradients[0] if shares[0] == 1 else gradients[0]._replace(values=gradients[0].values * shares[0])
     ids, places = with_places(np.concatenate([one.ids.numpy() for one in gradients]), has_runs=True)

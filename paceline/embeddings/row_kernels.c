@@ -7,7 +7,8 @@
 
 enum { SGD, ADAGRAD, SPARSE_ADAM, ROW_ADAGRAD };
 
-/* A row has `width` values and then its state; rows lie `size` bytes apart. `first`, `second`: 1 - beta. */
+/* A row has `width` values, then its optimizer state. `size`: row stride in bytes. `first`, `second`: 1 - beta1, 1 -
+ * beta2. */
 #define STEP_ROWS(name, T, root)                                                                                       \
     void name(int64_t formula, char *rows, int64_t size, const T *gradient, int64_t count, int64_t width, T rate,      \
               T eps, T first, T second)                                                                                \
@@ -45,7 +46,7 @@ enum { SGD, ADAGRAD, SPARSE_ADAM, ROW_ADAGRAD };
 STEP_ROWS(paceline_step_float32, float, sqrtf)
 STEP_ROWS(paceline_step_float64, double, sqrt)
 
-/* Adds `share` times each of these rows to the row of `sums` at its place. */
+/* Adds `share` times row i of `rows` to row `places[i]` of `sums`. */
 #define ADD_ROWS(name, T)                                                                                              \
     void name(T *restrict sums, const int64_t *places, const T *restrict rows, int64_t count, int64_t width, T share)  \
     {                                                                                                                  \

@@ -15,8 +15,11 @@ SGD, ADAGRAD, SPARSE_ADAM, ROW_ADAGRAD = range(4)
 
 
 def apply(formula: int, rows: Array, gradient: Array, numbers: tuple[float, float, float, float]) -> None:
-    """``rows``: float32 or float64 [n, values and state], whose rows may lie apart. ``gradient``: [n, width],
-    contiguous. ``numbers``: the rate, eps, 1 - beta1 and 1 - beta2."""
+    """Applies one optimizer step to ``rows`` in place.
+
+    ``rows``: float32 or float64 [n, values and optimizer state], with any row stride. ``gradient``: [n, width],
+    contiguous. ``numbers``: the learning rate, eps, 1 - beta1 and 1 - beta2.
+    """
     count, width = gradient.shape
     if (native := row_passes.native) is not None:
         step = native.paceline_step_float32 if rows.itemsize == 4 else native.paceline_step_float64
@@ -34,7 +37,7 @@ def apply(formula: int, rows: Array, gradient: Array, numbers: tuple[float, floa
             values -= rate * (means / (np.sqrt(squares) + eps))
         else:
             squares = gradient * gradient
-            if formula == ROW_ADAGRAD:  # cumsum adds from left to right
+            if formula == ROW_ADAGRAD:  # cumsum adds from left to right, so it rounds like the C code
                 squares = np.cumsum(squares, axis=1)[:, -1:] / rows.dtype.type(width)
             sums = state[:, : squares.shape[1]]
             sums += squares
@@ -42,7 +45,7 @@ def apply(formula: int, rows: Array, gradient: Array, numbers: tuple[float, floa
 
 
 def add_rows(sums: Array, places: Array, rows: Array, share: float) -> None:
-    """Adds ``share`` times ``rows`` to the rows of ``sums`` at these unique places. All arrays are contiguous."""
+    """Computes ``sums[places] += share * rows``. The indices must be unique, and all arrays contiguous."""
     assert rows.shape == (len(places), sums.shape[1]), "each place has a row"
     assert rows.dtype == sums.dtype, "all gradients of a table have one dtype"
     if (native := row_passes.native) is not None:

@@ -1,7 +1,8 @@
-/* A hash index from 64-bit ids to places, and copies of rows from and to a file of records of equal size.
+/* A hash index from 64-bit ids to row numbers (places), and gather and scatter on a file of fixed-size records.
  *
- * An entry of the index is one word: 24 bits of the id's hash, then 40 bits with the place + 1. A free entry is 0. The id
- * itself is the first word of the record. row_passes.py has the same functions in numpy, with the same results to the bit.
+ * An index entry has 24 bits of the id's hash, then 40 bits with the row number + 1. A free entry is 0. The id
+ * itself is the first 8 bytes of the record. row_passes.py has the same functions in numpy, with bitwise equal
+ * results.
  */
 #define _GNU_SOURCE
 #include <stdint.h>
@@ -14,7 +15,7 @@
 #define BLOCK 256
 #define PLACE ((1ull << 40) - 1)
 
-/* The last steps of splitmix64: neighbouring ids get distant places. */
+/* The finalizer of splitmix64: neighbouring ids get unrelated hashes. */
 static inline uint64_t mix(uint64_t x)
 {
     x = (x ^ (x >> 30)) * 0xbf58476d1ce4e5b9ull;
@@ -36,13 +37,13 @@ static long major_faults(void)
     return getrusage(RUSAGE_THREAD, &usage) ? 0 : usage.ru_majflt;
 }
 
-/* Notices that a pass waits for the disk. Looks in growing blocks, so pages in memory cost few system calls. */
+/* Detects that a loop waits for the disk. Polls the page fault count at growing intervals, to save system calls. */
 struct watch {
     long faults;
     int64_t block, next;
 };
 
-/* True at most once in a pass: soon after the first page fault that has read from the disk. */
+/* True at most once per loop: soon after the first page fault that has read from the disk. */
 static inline int has_waited(struct watch *watch, int64_t i)
 {
     if (i != watch->next)
@@ -60,9 +61,9 @@ static void ask(const void *bytes, int64_t size)
     madvise((void *)(start - offset), offset + size, MADV_WILLNEED);
 }
 
-/* Writes the place of the first entry with each id's hash bits, or -1, and brings the records at places below `rows`
- * into memory. Only reads the table, so another thread may change it meanwhile. The index has mask + 1 entries, a power
- * of 2. Once a pass has waited for the disk, it requests all its other pages at once. */
+/* Writes to `places` the row number in the first entry with each id's hash bits, or -1, and loads those records into
+ * memory. Ignores row numbers >= `rows`. Only reads the table, so another thread may change it meanwhile. The index
+ * has mask + 1 entries, a power of 2. After the first wait for the disk, requests all remaining pages at once. */
 void paceline_fetch(const uint64_t *index, int64_t mask, const char *table, int64_t size, int64_t rows,
                     const int64_t *ids, int64_t count, int64_t *places)
 {
@@ -94,7 +95,7 @@ void paceline_fetch(const uint64_t *index, int64_t mask, const char *table, int6
     }
 }
 
-/* Writes the place of each id, -1 if it has none. */
+/* Writes the row number of each id to `places`, -1 if it has no row. */
 void paceline_locate(const uint64_t *index, int64_t mask, const char *table, int64_t size, const int64_t *ids,
                      int64_t count, int64_t *places)
 {
@@ -110,8 +111,8 @@ void paceline_locate(const uint64_t *index, int64_t mask, const char *table, int
     }
 }
 
-/* Enters ids with the places from `first` on. Each entry is one store, and an entry that exists is not made again, so
- * the call can be repeated after a kill. */
+/* Inserts ids with consecutive row numbers starting at `first`. Each entry is written atomically, and existing
+ * entries are not duplicated, so the call can be repeated after a kill. */
 void paceline_insert(uint64_t *index, int64_t mask, const int64_t *ids, int64_t count, int64_t first)
 {
     for (int64_t i = 0; i < count; i++) {
@@ -124,7 +125,7 @@ void paceline_insert(uint64_t *index, int64_t mask, const int64_t *ids, int64_t 
     }
 }
 
-/* Copies `width` bytes of each of these records, which lie `size` bytes apart from `table` on. Skips places below 0. */
+/* Copies `width` bytes of each record `places[i]` to `out`. `size`: record stride in bytes. Skips negative indices. */
 void paceline_gather(const char *table, int64_t size, const int64_t *places, int64_t count, int64_t width, char *out)
 {
     for (int64_t i = 0; i < count; i++) {

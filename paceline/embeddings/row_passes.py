@@ -1,9 +1,9 @@
 """Finds rows by their ids, copies rows, and computes initial values: in C (row_passes.c), or in numpy if that file was
 not compiled when paceline was installed (hatch_build.py).
 
-An index is a uint64 array [2^k]; an entry has 24 bits of an id's hash and 40 bits with its place + 1. ``records`` is a
-contiguous uint8 array [n, bytes of a record]. Ids and places are contiguous int64 arrays. The caller makes sure that
-places are rows of ``records``.
+``records`` is a contiguous uint8 array [n, bytes of a record], and a *place* is a row number in it; the caller checks
+the bounds. Ids and places are contiguous int64 arrays. A hash index is a uint64 array [2^k]; an entry has 24 bits of an
+id's hash and 40 bits with its place + 1.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ native = _load()
 
 
 def locate(index: Array, records: Array, ids: Array) -> Array:
-    """Returns the place of each id, -1 for ids without a record. The C function also prefetches records from disk."""
+    """Returns each id's row number in ``records``, or -1. The C version also prefetches the records from disk."""
     places = np.full(len(ids), -1, np.int64)
     if native is not None:
         table = records.ctypes.data, records.shape[1]
@@ -71,7 +71,9 @@ def fetch(index: Array, records: Array, ids: Array) -> None:
 
 
 def insert(index: Array, ids: Array, first: int) -> None:
-    """Enters ids with the places from ``first`` on, unless they have these entries. The index must have room."""
+    """Inserts ids into the hash index, with consecutive row numbers starting at ``first``. Skips entries that are there
+    already. The index must have room.
+    """
     if native is not None:
         native.paceline_insert(index.ctypes.data, len(index) - 1, ids.ctypes.data, len(ids), first)
         return
@@ -86,7 +88,9 @@ def insert(index: Array, ids: Array, first: int) -> None:
 
 
 def gather(records: Array, places: Array, start: int, out: Array) -> None:
-    """Fills ``out``, uint8 [places, n], with the bytes ``[start, start + n)`` of each record. Skips places below 0."""
+    """Copies n bytes from offset ``start`` of each ``records[places]`` to ``out``, uint8 [len(places), n]. Skips
+    negative indices.
+    """
     if native is not None:
         table = records.ctypes.data + start, records.shape[1]
         native.paceline_gather(*table, places.ctypes.data, len(places), out.shape[1], out.ctypes.data)
@@ -95,7 +99,7 @@ def gather(records: Array, places: Array, start: int, out: Array) -> None:
 
 
 def scatter(records: Array, places: Array, new: Array) -> None:
-    """Overwrites the records at these places."""
+    """Sets ``records[places] = new``."""
     if native is not None:
         size = records.shape[1]
         native.paceline_scatter(records.ctypes.data, size, places.ctypes.data, len(places), size, new.ctypes.data)

@@ -1,7 +1,8 @@
-"""Defines the bytes of a row's record, and of the head that describes a table's records.
+"""Defines the binary formats of a *record* (one stored row) and a *head* (a table's metadata).
 
-A record has four words of 8 bytes (id, count, last step, last time), then the row's values, then the optimizer's state.
-A head has the size and the CRC-32 of a ``TableHead`` in msgpack, that ``TableHead``, and the sketch's counters.
+A record has four fields of 8 bytes (id, count, last step, last time), then the row's values, then the optimizer's
+state. A head has the size and the CRC-32 of a ``TableHead`` in msgpack, that ``TableHead``, and the occurrence counters
+of ids that have no row yet.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from paceline.embeddings.table_spec import ITEM_BYTES, Array, TableSpec
 from paceline.errors import ConfigError
 from paceline.params.table import DTYPES
 
-ID, COUNT, LAST_STEP, LAST_TIME = range(4)  # the first words of a record; the time is a float64, the others are int64
+# Indices of a record's 8-byte header fields; the time is float64, the rest int64.
+ID, COUNT, LAST_STEP, LAST_TIME = range(4)
 HEADER_BYTES = 32
 VALUES = "weight"  # the column that a lookup returns
 STATE = "state."  # prefix of the optimizer's columns in decoded records
@@ -37,7 +39,9 @@ class StateColumn(msgspec.Struct, frozen=True):
 
 
 class RecordLayout(msgspec.Struct, frozen=True):
-    """The columns of a record, which all have ``dtype``. ``optimizer``: the class that has made the state."""
+    """The columns of a stored row: ``width`` values, then the optimizer's ``state``, all of ``dtype``. ``optimizer``:
+    the name of the optimizer class that the state belongs to.
+    """
 
     width: int
     dtype: str
@@ -54,7 +58,7 @@ class RecordLayout(msgspec.Struct, frozen=True):
         return HEADER_BYTES + -(-sum(self.widths.values()) * ITEM_BYTES[self.dtype] // 8) * 8
 
     def has_bytes_of(self, other: RecordLayout) -> bool:
-        """True if both layouts have the same columns at the same places."""
+        """True if both layouts have the same dtype, and the same columns at the same offsets."""
         return self.dtype == other.dtype and [*self.widths.items()] == [*other.widths.items()]
 
     def columns(self, records: Array) -> dict[str, Tensor]:
@@ -93,8 +97,9 @@ class RecordLayout(msgspec.Struct, frozen=True):
 
 
 class TableHead(msgspec.Struct, frozen=True):
-    """Everything about a table but its rows. ``rows``: the number of records, including expired ones. ``time_s``: the
-    Unix time of the last step. ``scalars``: the optimizer's state that all rows share, such as Adam's step."""
+    """A table's metadata. ``rows``: the number of stored rows, including expired ones. ``time_s``: the Unix time of the
+    last step. ``scalars``: the optimizer's state that all rows share, such as Adam's step.
+    """
 
     spec: TableSpec
     layout: RecordLayout
@@ -104,9 +109,10 @@ class TableHead(msgspec.Struct, frozen=True):
     scalars: dict[str, float] = {}
 
     def is_live(self, records: Array) -> Array:
-        """Returns bool [n]: False for expired records. ``records`` may be cut off after their headers.
+        """Returns bool [n]: False for expired records. Only the header of each record is needed.
 
-        Time is that of the last step, not of the clock: a table does not change while nobody trains it."""
+        Age is measured at the table's last step, not now, so no row expires while the table is not trained.
+        """
         live = np.ones(len(records), bool)
         if self.spec.expire_steps:
             live &= words(records)[:, LAST_STEP] > self.steps - self.spec.expire_steps
@@ -131,17 +137,21 @@ def encode_head(head: TableHead, counters: bytes = b"") -> bytes:
 
 
 def describe_head(head: bytes) -> TableHead:
-    """Decodes a snapshot's head, in a time that does not depend on its sketch. Raises ConfigError if it is damaged."""
+    """Decodes a snapshot's metadata, without reading its occurrence counters. Raises ConfigError if it is damaged."""
     return _split(head)[0]
 
 
 def without_counters(head: bytes) -> bytes:
-    """Returns a valid head without counters. ``head`` may be cut off before its own. Raises ConfigError."""
+    """Encodes a table's metadata again, without the occurrence counters; these may be missing from ``head`` already.
+    Raises ConfigError.
+    """
     return encode_head(_described(head)[0])
 
 
 def fingerprint(head: bytes) -> bytes:
-    """Returns the start of a valid head: all but the counters, and their checksum."""
+    """Returns a prefix that identifies a table's encoded metadata. It has the checksum of the occurrence counters, but
+    not the counters.
+    """
     return bytes(head[: _PREFIX.size + _PREFIX.unpack_from(head)[0]])
 
 
@@ -196,7 +206,9 @@ def _split(head: bytes) -> tuple[TableHead, memoryview, int]:
 
 
 def _described(head: bytes) -> tuple[TableHead, memoryview, int, int]:
-    """Returns the description, the bytes behind it, and the size and checksum that the counters should have."""
+    """Returns the decoded metadata, the bytes after it, and the expected size and checksum of the occurrence
+    counters.
+    """
     if len(head) < _PREFIX.size:
         raise damaged(f"the head has only {len(head)} bytes")
     size, checksum = _PREFIX.unpack_from(head)

@@ -13,16 +13,19 @@ from paceline.embeddings.table_spec import Array
 
 
 class RowSnapshot:
-    """``head``: everything but the rows (row_records.py). ``rows``: the number of records, including expired ones.
+    """A copy-on-write snapshot of a table. ``head``: its encoded metadata. ``rows``: the number of records, including
+    expired ones.
 
-    Before a step overwrites a record that was not taken yet, the snapshot copies it to an unnamed file. Calls must not
-    overlap with calls of the store."""
+    Before a step overwrites a record that was not read yet, the snapshot copies it to a temporary file. Do not call its
+    methods while another thread uses the table.
+    """
 
     def __init__(self, head: bytes, file: RecordFile, rows: int, folder: Path | None) -> None:
         self.head, self.rows, self.record_bytes = head, rows, file.record_bytes
         self._file: RecordFile | None = file
         self._folder, self._taken, self._kept = folder, 0, 0
-        self._old: tuple[RecordFile, Array] | None = None  # the copies; for each place, its copy's number + 1, or 0
+        # The copies of overwritten records, and for each row number its copy's index + 1 (0: no copy).
+        self._old: tuple[RecordFile, Array] | None = None
 
     def take(self, count: int) -> Array:
         """Returns a copy of the next records: uint8 [at most count, record_bytes]. It is empty at the end."""
@@ -39,7 +42,7 @@ class RowSnapshot:
         return records
 
     def fetch(self, count: int) -> None:
-        """Waits until the next records are in memory. This call may overlap with calls of the store."""
+        """Waits until the next ``count`` records are in memory. Safe to call while another thread uses the table."""
         if (file := self._file) is not None:
             records = file.between(self._taken, min(self._taken + count, self.rows)).reshape(-1)
             records[:: mmap.PAGESIZE].copy()  # touches each page, without the GIL

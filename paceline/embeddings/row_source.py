@@ -1,4 +1,4 @@
-"""Defines what an ``Embedding`` needs from the place that has its rows: this process, or servers."""
+"""Defines the interface through which an ``Embedding`` reads its rows, whether they are local or on servers."""
 
 from __future__ import annotations
 
@@ -18,8 +18,10 @@ class RowSource(Protocol):
 
     def read(self, ids: Tensor) -> tuple[Tensor, Tensor | None]:
         """Returns the values [n, width], which the caller may keep, and if ``spec.admit`` > 1 a mask of the ids that
-        are not admitted yet. ``ids``: int64 [n], unique and sorted."""
+        are still too rare to have a row. ``ids``: int64 [n], unique and sorted.
+        """
 
     def parts(self) -> Iterator[tuple[bytes, Iterator[Array]]]:
-        """Yields the head of each store, and its records in pieces. The order is the same until the next step. The
-        caller reads all pieces of a store before it asks for the next store."""
+        """Yields, for each partition of the table, its encoded metadata and its rows in chunks. The order is the same
+        until the next step. The caller must read all chunks of a partition before it asks for the next one.
+        """

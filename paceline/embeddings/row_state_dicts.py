@@ -16,8 +16,9 @@ from paceline.memory import disk_tensors
 
 
 def module_state(rows: RowSource) -> dict[str, Tensor]:
-    """Returns "ids", "weight", "count", "last_step" and "last_time" of all live rows, and the table's "seed", "steps"
-    and "time". With admission, "sketch" has the encoded counters."""
+    """Returns "ids", "weight", "count", "last_step" and "last_time" of all unexpired rows, and the table's "seed",
+    "steps" and "time". If ``admit`` > 1, "sketch" has the occurrence counters of ids without a row.
+    """
     sketch = np.zeros(admission.size_of(rows.spec), np.uint8)
     found, heads = _collect(rows, lambda name: not name.startswith(STATE), sketch)
     found["seed"] = torch.tensor(heads[0].spec.seed)
@@ -39,7 +40,9 @@ def optimizer_state(rows: RowSource, kind: type[optim.Optimizer]) -> dict[str, A
 def _collect(
     rows: RowSource, is_wanted: Callable[[str], bool], sketch: np.ndarray[Any, Any]
 ) -> tuple[dict[str, Tensor], list[TableHead]]:
-    """Returns the wanted columns and all heads. Merges the admission counters into ``sketch``, unless it is empty."""
+    """Returns the wanted columns of all rows, and each partition's metadata. Also merges the partitions' occurrence
+    counters into ``sketch``, unless that array has length 0.
+    """
     found: dict[str, Tensor] = {}
     heads, count, room = [], 0, len(rows)
     for head, pieces in rows.parts():

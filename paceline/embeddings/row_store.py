@@ -51,15 +51,16 @@ __all__ = [
     "describe_head",
 ]
 
-_SAMPLE = 512  # records that are read to estimate the share of expired ones
-_EXPIRED = 1 / 3  # share at which the live records are copied to a new file
+_SAMPLE = 512  # number of records sampled to estimate the fraction that has expired
+_EXPIRED = 1 / 3  # once this fraction of the records has expired, the others are copied to a new file
 
 
 class RowStore:
-    """The rows of a table in mapped files. Not thread-safe. Ids are int64 [n] on the CPU.
+    """The rows of a table in memory-mapped files. Not thread-safe. Ids are int64 [n] on the CPU.
 
-    With a ``folder``, a new store finishes or forgets the step in which the last one was killed. Without, the files
-    end with this object. Methods that write raise HostError if the disk is full, and can be repeated."""
+    If a process was killed during a step, reopening its ``folder`` completes or discards that step. Without a folder,
+    the files are temporary. Methods that write raise HostError if the disk is full, and can be retried.
+    """
 
     def __init__(self, spec: TableSpec, folder: Path | None = None) -> None:
         spec.check()
@@ -67,9 +68,9 @@ class RowStore:
             with suppress(OSError):  # opening the first file reports the error
                 folder.mkdir(parents=True, exist_ok=True)
         self.table = RowTable(spec, folder)
-        self.early_share = 0.0  # of new ids, how many the sketch admits at their first occurrence
+        self.early_share = 0.0  # estimated fraction of new ids that hash collisions give a row too early
         self._update: RowUpdate | None = None
-        self._merged: set[bytes] = set()  # fingerprints of the heads whose counters are in the sketch
+        self._merged: set[bytes] = set()  # identifies the snapshots whose occurrence counters are merged already
         self._sample_at = _SAMPLE  # the number of records at which the store next looks for expired ones
 
     def __len__(self) -> int:
@@ -82,7 +83,7 @@ class RowStore:
 
     @property
     def applied(self) -> int:
-        """The ``number`` of the last step, 0 at first. ``restore`` does not change it."""
+        """The ``number`` passed to the last applied ``step``; 0 at first. ``restore`` does not change it."""
         return self.table.state.applied
 
     @property
@@ -91,14 +92,16 @@ class RowStore:
         return self.table.head.steps
 
     def read(self, ids: Tensor) -> tuple[Tensor, Tensor | None]:
-        """Returns the values [n, width]; ids without a live row get their initial values. If ``spec.admit`` > 1, also
-        returns bool [n], True for those ids. Never creates a row or counts an id."""
+        """Returns the values [n, width], and if ``spec.admit`` > 1 a mask of the ids without an unexpired row. Such ids
+        get their initial values. Never creates a row or counts an id.
+        """
         wanted = _array(ids)
         return self._read(wanted, self.table.locate(wanted))
 
     def read_changed(self, ids: Tensor, since: int) -> tuple[Tensor, Tensor, Tensor | None]:
-        """Returns bool [n], True where ``read`` may answer otherwise than it did when ``steps`` was ``since``, and then
-        what ``read`` returns for those ids."""
+        """Returns a mask of the ids whose rows may have changed since the table's step ``since``, followed by the
+        result of ``read`` for those ids.
+        """
         wanted = _array(ids)
         places = self.table.locate(wanted)
         is_changed = self._is_changed(places, since)
@@ -119,13 +122,14 @@ class RowStore:
         headers = self._headers(places)
         found = words(headers)[:, LAST_STEP] > since
         if self.spec.expires:
-            then = replace(state.head, steps=since, time_s=0.0)  # the time of that step is not known
+            then = replace(state.head, steps=since, time_s=0.0)  # the time of step ``since`` is not known
             found |= then.is_live(headers) & ~state.head.is_live(headers)
         return np.where(places < 0, since < state.dropped_at, found)
 
     def step(self, number: int, gradient: RowGradient, optimizer: RowOptimizer) -> None:
-        """Applies the gradient, counts the used ids and creates rows, all or nothing. Does nothing if ``number`` is not
-        above ``applied``. The gradient of an id that is not admitted by the end of this step is dropped."""
+        """Atomically applies the gradient, counts the used ids and creates rows. Does nothing if step ``number`` has
+        been applied already. Drops the gradient of an id that has still occurred fewer than ``admit`` times.
+        """
         if number <= self.applied:
             return
         table, values = self.table, gradient.values.detach().to(DTYPES[self.spec.dtype]).contiguous()
@@ -160,9 +164,12 @@ class RowStore:
         return self.table.snapshot()
 
     def restore(self, head: bytes, records: Array) -> None:
-        """Adds or overwrites the live ones of a snapshot's records, and takes seed, columns, steps, scalar state and
-        admission counts from its head. Of several heads, the one with the most steps wins. Can be repeated, also after
-        a kill. Raises ConfigError if the input is damaged or has another width or dtype."""
+        """Loads a snapshot's unexpired records, overwriting rows with the same ids.
+
+        Seed, columns, step count, scalar optimizer state and occurrence counters come from ``head``, the snapshot's
+        metadata. Of several snapshots, the one with the most steps wins. Can be repeated, also after a kill. Raises
+        ConfigError if the input is damaged or has another width or dtype.
+        """
         saved, table = describe_head(head), self.table
         check_fit(self.spec, saved.spec)
         records = live_records(saved, records)
@@ -170,7 +177,7 @@ class RowStore:
             admission.merge(table.sketch, counters_of(head))
             self._merged.add(fingerprint(head))
         new = replace(saved, spec=replace(self.spec, seed=saved.spec.seed))
-        if table.state.restored_at == self.steps:  # no step was taken since another head
+        if table.state.restored_at == self.steps:  # another snapshot was restored, with no step since
             new = replace(table.head if self.steps > saved.steps else new, time_s=max(new.time_s, table.head.time_s))
         table.set_head(new, restored_at=new.steps)
         records = new.layout.converted(live_records(replace(new, layout=saved.layout), records), saved.layout)
@@ -196,7 +203,7 @@ class RowStore:
         return records
 
     def live_places(self, ids: Array) -> Array:
-        """Returns the place of each id's record, -1 if it has none or if the record has expired."""
+        """Returns the row number of each id's record, -1 if it has none or if the record has expired."""
         places = self.table.locate(ids)
         return np.where(self._is_live(places), places, -1)
 
@@ -222,12 +229,14 @@ class RowStore:
         return self._update
 
     def _free_expired(self) -> None:
-        """Removes the expired records if they are many. Samples them whenever the table has grown by an eighth."""
+        """Removes the expired records if a sample shows many. A sample is taken each time the table grows by an
+        eighth.
+        """
         if not self.spec.expires or len(self) < self._sample_at:
             return
         sample = np.random.default_rng(self.steps).integers(len(self), size=_SAMPLE)
         if 1 - self._is_live(sample).mean() >= _EXPIRED:
-            with suppress(HostError):  # the step itself may still have room
+            with suppress(HostError):  # the disk is too full for the copy, but the step may still fit
                 self.table.drop_expired()
         self._sample_at = max(_SAMPLE, len(self) * 9 // 8)
 

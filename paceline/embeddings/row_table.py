@@ -1,18 +1,17 @@
 """Keeps a table's records in mapped files, and changes them atomically, even if the process is killed.
 
 The files:
-
-    records.N   the records, in the order in which their ids came. Frequent ids tend to come early, so the pages in
-                memory answer most lookups.
-    index.N     a hash index from ids to places in ``records.N``
-    sketch      the counters for admission
-    redo        the places and new records of the last change, and its counters
+    records.N   the records, in the order in which their ids first occurred. Frequent ids tend to occur early, so
+                the pages in memory answer most lookups.
+    index.N     a hash index from ids to row numbers (*places*) in ``records.N``
+    sketch      the occurrence counters of ids that have no row yet
+    redo        a redo log: the row numbers, new records and counter updates of the last change
     commit      one byte, and two slots for a ``TableState``. The byte selects the valid slot.
 
-A change reserves all disk space, writes ``redo`` and the other slot, and stores the byte: now it counts. Then it copies
-``redo`` to the other files, and stores the byte again to say so. A new process repeats an unfinished copy. New files of
-records or of the index count when a valid slot names them. Nothing is synced: the files outlive the process, but not a
-crash of the machine.
+A change reserves all disk space, writes ``redo`` and the unused slot, and commits by writing the byte. Then it copies
+``redo`` to the other files, and marks that in the byte. A new process repeats an unfinished copy. A new records or
+index file takes effect when the valid slot names it. There is no fsync: the files survive the process, but not a crash
+of the machine.
 
 The records may be much larger than memory. The index, 11 to 21 bytes a row, must fit with room to spare: new ids go to
 random pages of it, and building an index of 128 MB with 160 MB for all files did not finish within 100 s.
@@ -39,26 +38,28 @@ from paceline.errors import ConfigError
 _SLOT, _IS_COPYING, _IS_VALID = 1, 2, 4  # bits of the commit byte
 _SLOT_BYTES = 1 << 13
 _LEAST_ENTRIES = 1 << 11
-_FULL = 0.75  # share of used entries at which the index is replaced by one of twice the size
+_FULL = 0.75  # load factor at which the hash index doubles in size
 
 
 class TableState(msgspec.Struct, frozen=True):
     """Everything that a commit changes besides records and counters."""
 
     head: TableHead
-    applied: int = 0  # the caller's number of the last step
+    applied: int = 0  # number of the last applied step, as the caller counts steps
     dropped_at: int = 0  # the table's step at which expired records were last removed
     restored_at: int = -1  # the table's step after the last restore
     records_file: int = 0
     index_file: int = 0
     entries: int = _LEAST_ENTRIES
-    redo: tuple[int, int, int] = (0, 0, 0)  # records, counters, the first new place
+    # Contents of the redo log: number of records, number of counter updates, row number of the first new record.
+    redo: tuple[int, int, int] = (0, 0, 0)
 
 
 class RowTable:
-    """``folder``: where the files are. If it is None, they have no names and end with this object.
+    """A table's records and hash index, in files in ``folder``. If it is None, the files are temporary.
 
-    Methods that write raise HostError if the disk is full, and then have changed no row."""
+    Methods that write raise HostError if the disk is full, and then have changed no row.
+    """
 
     def __init__(self, spec: TableSpec, folder: Path | None) -> None:
         self._folder = folder
@@ -81,7 +82,7 @@ class RowTable:
         return self.state.head
 
     def locate(self, ids: Array) -> Array:
-        """Returns the place of each id, -1 for ids without a record."""
+        """Returns the row number of each id, -1 for ids without a record."""
         return row_passes.locate(self._index, self._file.records, ids)
 
     def fetch(self, ids: Array) -> None:
@@ -89,12 +90,12 @@ class RowTable:
         row_passes.fetch(self._index, self._file.records, ids)
 
     def gather(self, places: Array, start: int, out: Array) -> Array:
-        """Fills and returns ``out`` with each record's bytes from ``start`` on. Skips places below 0."""
+        """Copies the records with these row numbers to ``out``, from byte ``start`` on. Skips negative row numbers."""
         row_passes.gather(self._file.records, places, start, out)
         return out
 
     def pieces(self) -> Iterator[tuple[int, Array]]:
-        """Yields views of all records, each with its first place."""
+        """Yields all records in chunks: the chunk's first row number, and a view of its records."""
         file, rows = self._file, self.head.rows
         for start in range(0, rows, count := piece_rows(file.record_bytes)):
             yield start, file.between(start, min(start + count, rows))
@@ -114,8 +115,9 @@ class RowTable:
         return self._redo_parts(count, 0)[0]
 
     def commit(self, state: TableState, places: Array, counters: Array | None = None) -> None:
-        """Writes the staged records to ``places``, raises ``counters`` in the sketch, and sets ``state``: all or
-        nothing. Records with a place below 0 are appended."""
+        """Atomically writes the records prepared with ``stage`` to the row numbers ``places``, updates the occurrence
+        counters, and sets ``state``. Records with a negative row number are appended.
+        """
         counters = np.zeros(0, np.int64) if counters is None else counters
         first, is_new = self.head.rows, places < 0
         rows = first + int(np.count_nonzero(is_new))
@@ -140,7 +142,9 @@ class RowTable:
             raise
 
     def set_head(self, head: TableHead, **changes: Any) -> None:
-        """Sets the head and other fields of the state. Copies all records to a new file if their columns change."""
+        """Sets the table's metadata and other fields of its state. Copies all records to a new file if their columns
+        change.
+        """
         state = replace(self.state, head=replace(head, rows=self.head.rows), **changes)
         if head.layout.has_bytes_of(self.head.layout):
             self._store(state)

@@ -1,6 +1,6 @@
 """Applies an optimizer's step to copies of records: by a formula of row_kernels.py, or by torch's own optimizer.
 
-A row gets the same bits whichever other rows are in the step. So the result does not depend on the number of servers.
+A row's result is bitwise independent of the other rows in the step, and so of the number of servers.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from paceline.embeddings.row_records import HEADER_BYTES, VALUES, StateColumn, T
 from paceline.embeddings.table_spec import Array
 from paceline.errors import ConfigError
 
-# These treat all values alike, or all rows, and their state begins with one number.
+# The supported optimizers. Each updates every value or row independently, and initializes its state with a constant.
 OPTIMIZERS: tuple[type[optim.Optimizer], ...] = (
     optim.SGD,
     optim.Adagrad,
@@ -33,8 +33,8 @@ OPTIMIZERS: tuple[type[optim.Optimizer], ...] = (
     optim.RAdam,
     RowAdagrad,
 )
-# torch's vector loops may round otherwise than the scalar loops that finish a tensor or a thread's part of it. So torch
-# gets pieces that one thread steps, padded to whole vectors.
+# torch's SIMD loops may round differently from the scalar loops that handle a remainder. So torch gets chunks small
+# enough for one thread (_PIECE values), padded to a multiple of _VECTOR values.
 _PIECE, _VECTOR = 32_768, 128
 _PLAIN = {"foreach": False, "fused": None, "capturable": False, "differentiable": False}
 
@@ -65,17 +65,20 @@ class RowUpdate:
         parameters = inspect.signature(kind.__init__).parameters.values()
         self._defaults = {one.name: one.default for one in parameters if one.default is not one.empty}
         self._group: dict[str, Any] = {}
-        self._torch: Any = None  # made when first needed: that imports torch's compiler, which takes seconds
+        # torch's optimizer; created on first use, since that imports torch's compiler, which is slow.
+        self._torch: Any = None
         self._probed: dict[Any, dict[str, Tensor]] = {}
 
     def prepare(self, group: dict[str, Any], head: TableHead) -> TableHead:
-        """Sets the hyper-parameters. Returns the head with the columns of state that the step needs."""
+        """Sets the hyper-parameters. Returns the table's metadata with the optimizer state columns that the step
+        needs.
+        """
         self._group = self._defaults | {name: _plain(value) for name, value in group.items()} | _PLAIN
         layout, start = head.layout, float(self._group.get("initial_accumulator_value", 0.0))
         wanted = {name: StateColumn(name, width, start) for name, width in self._state_widths(layout.width).items()}
         present, name = {column.name: column for column in layout.state}, self.kind.__name__
         fits = {key: one.width for key, one in wanted.items()} == {key: one.width for key, one in present.items()}
-        if fits or layout.optimizer == name:  # a column stays if, for example, momentum is 0 for some steps
+        if fits or layout.optimizer == name:  # unused state is kept, e.g. while momentum is 0 for some steps
             return replace(head, layout=replace(layout, state=tuple((present | wanted).values()), optimizer=name))
         return replace(head, layout=replace(layout, state=tuple(wanted.values()), optimizer=name), scalars={})
 

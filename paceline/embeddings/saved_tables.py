@@ -25,9 +25,11 @@ _OPTIMIZER = re.compile(r"^optimizer[1-9][0-9]*\.")  # precedes the parameters o
 
 @dataclass(frozen=True)
 class TableFigures:
-    """Describes the rows that have not expired. ``size_bytes``: with the optimizer's state. ``oldest_steps``,
-    ``newest_steps``: the most and the fewest steps since a row's last use; ``oldest_s``: the most seconds before the
-    table's last step. These three are None for a table without rows."""
+    """Statistics of a table's unexpired rows. ``size_bytes`` includes the optimizer's state.
+
+    ``oldest_steps``, ``newest_steps``: the largest and smallest number of steps since a row's last use. ``oldest_s``:
+    the largest such age in seconds, at the table's last step. These three are None for an empty table.
+    """
 
     table: str
     rows: int
@@ -41,7 +43,7 @@ class TableFigures:
 
 
 class SavedTables:
-    """``names``: the tables' names in the model, such as "users". Raises ConfigError for a damaged checkpoint."""
+    """The embedding tables in a checkpoint. ``names``: their module names. Raises ConfigError if it is damaged."""
 
     def __init__(self, loaded: Loaded) -> None:
         document = SavedRows.of(loaded.documents)
@@ -50,7 +52,7 @@ class SavedTables:
         self.names = [name.rpartition(".")[0] for name in self._weights]
 
     def figures(self, name: str) -> TableFigures:
-        """Reads all rows of the table."""
+        """Returns the table's statistics, for which it reads all rows."""
         rows = size_bytes = occurrences = 0
         steps: list[int] = []
         seconds: list[float] = []

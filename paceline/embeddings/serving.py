@@ -22,10 +22,10 @@ _Table = TypeVar("_Table", bound=Embedding)
 
 
 def export_model(model: nn.Module, path: str | os.PathLike[str]) -> None:
-    """Writes the model's parameters, buffers and the rows of its tables to one safetensors file, in pieces.
+    """Streams the model's parameters, buffers and the rows of its tables to one safetensors file.
 
     The file has no optimizer state. In a run, one worker calls this. Raises ConfigError, or HostError if the file
-    cannot be written; a file that was there stays then.
+    cannot be written; an existing file is then left unchanged.
     """
     tables = {name: (table.window.rows.parts(), _options(table)) for name, table in _tables(model).items()}
     dense = {name: _stored(name, tensor) for name, tensor in _dense(model).items()}
@@ -44,7 +44,8 @@ def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:
     wanted = {name: f"a table of width {table.embedding_dim}" for name, table in tables.items()}
     found = {name: f"a table of width {rows.spec.width}" for name, rows in export.tables.items()}
     wanted |= {name: str(list(tensor.shape)) for name, tensor in dense.items()}
-    unsaved = dict(model.named_buffers()).keys() - dense.keys()  # a checkpoint has these buffers too
+    # non-persistent buffers; an export made from a checkpoint has them.
+    unsaved = dict(model.named_buffers()).keys() - dense.keys()
     found |= {
         name: str(list(one.shape)) for name, one in export.dense.items() if name[:1] != "." and name not in unsaved
     }
@@ -74,7 +75,7 @@ def open_table(kind: type[_Table], path: str | os.PathLike[str], name: str | Non
         options |= {"mode": rows.options.mode, "include_last_offset": rows.options.include_last_offset}
         if given.get("mode", rows.options.mode) is None:
             raise ConfigError(f"{path} does not say how to pool the rows", fix='EmbeddingBag.open(path, mode="mean")')
-    with torch.random.fork_rng(devices=[]):  # a new table draws a seed
+    with torch.random.fork_rng(devices=[]):  # creating a table draws a seed, which must not advance the script's RNG
         table = kind(rows.spec.width, **{**options, **given})
     _serve(table, rows)
     return table.eval()
@@ -117,7 +118,9 @@ def _tables(model: nn.Module) -> dict[str, Embedding]:
 
 
 def _dense(model: nn.Module) -> dict[str, Tensor]:
-    """Returns the parameters and persistent buffers, without the tables' windows. ``state_dict`` copies all rows."""
+    """Returns the parameters and persistent buffers, except the tables' ``weight``. Avoids ``state_dict()``, which
+    would copy all rows.
+    """
     skipped = {id(table.weight) for table in _tables(model).values()}
     for name, module in model.named_modules():
         if type(module).get_extra_state is not nn.Module.get_extra_state:

@@ -15,7 +15,8 @@ Array = np.ndarray[Any, Any]
 
 SHARDS = 1024
 MAX_ADMIT = 255  # a counter of the admission sketch is one byte
-DISTINCT_IDS, MAX_DISTINCT_IDS = 2_500_000, 330_000_000  # for these, the sketch has 16 MB and 2 GB
+# Default and maximum; their occurrence counters take 16 MB and 2 GB.
+DISTINCT_IDS, MAX_DISTINCT_IDS = 2_500_000, 330_000_000
 ITEM_BYTES = {"float32": 4, "float64": 8, "bfloat16": 2, "float16": 2}  # the dtypes that rows can have
 _SHARD_SALT = np.uint64(0xD6E8FEB86659FD93)  # makes the shard independent of the index's hash
 _UNITS_S = {"second": 1, "sec": 1, "minute": 60, "min": 60, "hour": 3600, "day": 86_400, "week": 604_800}
@@ -23,10 +24,12 @@ _UNITS_S |= {name + "s": size for name, size in _UNITS_S.items()} | {"s": 1, "h"
 
 
 class TableSpec(msgspec.Struct, frozen=True):
-    """``width``: how many values a row has. ``seed``, ``scale``: an untrained row has values in [-scale, scale) that
-    depend on ``seed`` and its id. ``admit``: the number of occurrences at which an id gets a row. ``expire_steps``,
-    ``expire_s``: a row expires when training has not used it for this long; 0 means never. ``distinct_ids``: how many
-    ids the admission sketch is made for."""
+    """The settings of an embedding table.
+
+    ``width``: values per row. An untrained row has values in [-scale, scale) that depend on ``seed`` and its id.
+    ``admit``: the number of occurrences at which an id gets a row. ``expire_steps``, ``expire_s``: a row expires when
+    training has not used it for this long; 0 means never. ``distinct_ids``: sizes the occurrence counters.
+    """
 
     width: int
     dtype: str

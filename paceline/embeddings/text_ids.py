@@ -1,4 +1,4 @@
-"""Makes 64-bit ids of texts."""
+"""Hashes strings to 64-bit ids."""
 
 from __future__ import annotations
 

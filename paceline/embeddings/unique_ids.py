@@ -15,8 +15,9 @@ def distinct(ids: Array) -> Array:
 
 
 def with_places(ids: Array, *, has_runs: bool = False) -> tuple[Array, Array]:
-    """Returns the sorted distinct values of a vector, and each id's place among them. ``has_runs``: the vector probably
-    consists of a few sorted parts, which another sort merges faster."""
+    """Returns the sorted distinct values of a vector, and each id's index among them. ``has_runs``: the vector probably
+    consists of a few sorted runs, for which a stable sort is faster.
+    """
     order = np.argsort(ids, kind="stable" if has_runs else None)
     ordered, places = ids[order], np.empty(len(ids), np.int64)
     is_first = _is_first(ordered)

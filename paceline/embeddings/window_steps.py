@@ -1,7 +1,7 @@
 """Lets torch's optimizers step the rows of an ``Embedding``, whose parameter has only the rows of one step.
 
-Two hooks, which torch calls for every optimizer, hide the rows' gradient from the optimizer's ``step()``, and then make
-the store step the rows with that optimizer's class and hyper-parameters. So a row changes only in steps that used it.
+A global pre-step hook hides the rows' gradient from the optimizer's ``step()``. A post-step hook then updates the
+stored rows with that optimizer's class and hyper-parameters. So a row changes only in steps that used it.
 """
 
 from __future__ import annotations
@@ -20,21 +20,24 @@ from paceline.embeddings.row_state_dicts import optimizer_state
 from paceline.embeddings.row_store import RowGradient, RowOptimizer, check_optimizer
 from paceline.params.table import WINDOW
 
-_seen: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()  # their ``state_dict`` has the state of all rows
-_hidden: weakref.WeakKeyDictionary[Window, Tensor] = weakref.WeakKeyDictionary()  # gradients, during a step
+_seen: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()  # optimizers whose state_dict hooks are registered
+# The rows' gradients, while they are hidden from ``optimizer.step()``.
+_hidden: weakref.WeakKeyDictionary[Window, Tensor] = weakref.WeakKeyDictionary()
 _hooks: list[Any] = []
 
 
 class Window:
-    """The rows that the lookups since the last step have used. ``weight``, a parameter, has their values at the lookup,
-    and ``weight.grad`` their gradient. ``rows`` has the whole table. ``on_lookup`` gets the ids of each lookup, as the
-    script gave them."""
+    """The rows of an embedding that were looked up since the last step.
+
+    The parameter ``weight`` has their values, and ``weight.grad`` their gradient. ``rows`` is the whole table.
+    ``on_lookup`` is called with the ids of each lookup, as the script passed them.
+    """
 
     def __init__(self, weight: Tensor, rows: RowSource) -> None:
         self.weight, self.rows = weight, rows
         self.on_lookup: Callable[[Tensor], None] | None = None
         self.ids = self._used = self._counts = torch.empty(0, dtype=torch.int64)
-        self._version = -1  # of ``weight.grad`` after the last backward pass
+        self._version = -1  # torch's version counter of ``weight.grad`` after the last backward pass
         setattr(weight, WINDOW, weakref.ref(self))
         if not _hooks:
             _hooks.extend([register_optimizer_step_pre_hook(_before), register_optimizer_step_post_hook(_after)])
@@ -44,7 +47,8 @@ class Window:
         gradient, values.grad, before = values.grad, None, self.weight.grad
         assert gradient is not None
         values = values.detach()
-        # ``zero_grad(set_to_none=False)`` begins a new step, but a lookup whose gradient is zero does not
+        # Accumulates unless ``zero_grad`` was called. The version counter tells a gradient that was zeroed in place
+        # from one that happens to be zero.
         if before is not None and (before._version == self._version or before.any()):
             has_same_ids = used is ids and self._used is self.ids
             ids, places = torch.unique(torch.cat([self.ids, ids]), return_inverse=True)
@@ -63,13 +67,13 @@ class Window:
         self._used, self._counts = ids, torch.zeros_like(ids)
 
     def gradient(self) -> RowGradient | None:
-        """Returns the gradient on the CPU, and the occurrences since the last step. Shares ``weight.grad``'s memory."""
+        """Returns the gradient on the CPU, with the ids' occurrence counts. May share memory with ``weight.grad``."""
         if self.weight.grad is None:
             return None
         return RowGradient(self.ids, self.weight.grad.detach().cpu(), self._used, self._counts)
 
     def stepped(self) -> None:
-        """Forgets the occurrences, which a step has counted. The gradient stays until ``zero_grad``, as in torch."""
+        """Resets the ids' occurrence counts after a step. The gradient stays until ``zero_grad``, as in torch."""
         self._version = -1  # ``grad.data.zero_()`` does not change the version
         self._used, self._counts = self.ids, torch.zeros_like(self.ids)
 
@@ -82,7 +86,9 @@ def windows(optimizer: optim.Optimizer) -> Iterator[tuple[dict[str, Any], Tensor
 
 
 def trainable_windows(optimizer: optim.Optimizer) -> list[Window]:
-    """Returns the windows of the optimizer's embeddings, without those that read their rows from an exported file."""
+    """Returns the ``Window`` (the looked-up rows) of each embedding of the optimizer, except read-only exported
+    ones.
+    """
     return [window for _, _, window in windows(optimizer) if not getattr(window.rows, "is_read_only", False)]
 
 
@@ -106,7 +112,7 @@ def _before(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> Any:
         _hide_gradients(optimizer)
         return None
 
-    def compute() -> Any:  # the gradients are there when the script's closure has returned
+    def compute() -> Any:  # the gradients exist only after the script's closure has run
         loss = closure()
         _hide_gradients(optimizer)
         return loss
@@ -117,7 +123,7 @@ def _before(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> Any:
 def _hide_gradients(optimizer: optim.Optimizer) -> None:
     stepped = []
     for _, weight, window in windows(optimizer):
-        _hidden.pop(window, None)  # left by a step that has failed
+        _hidden.pop(window, None)  # a failed step may have left an entry
         if isinstance(window.rows, LocalRows) and weight.grad is not None:
             window.rows.adopt_state(optimizer, weight)
             stepped.append((window, weight.grad))

@@ -13,8 +13,11 @@ from paceline.errors import ConfigError
 
 
 def protect(objects: Sequence[Any], workers: int) -> None:
-    """Gives Opacus secret random seeds. With seeds from ``--seed``, others could compute its noise and subtract it.
-    ``objects``: what the script passed to ``run.wrap``. Raises ConfigError if there are several workers."""
+    """Gives Opacus's optimizers and samplers secret random seeds. With seeds derived from ``--seed``, an attacker could
+    recompute the privacy noise and subtract it.
+
+    ``objects``: the arguments of ``run.wrap``. Raises ConfigError if Opacus is used with several workers.
+    """
     for item in objects:
         if not type(item).__module__.startswith("opacus."):
             continue

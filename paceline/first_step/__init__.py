@@ -1,1 +1,1 @@
-"""Compares the script's first step with that of one process, and tells the user if they differ."""
+"""Checks that the workers' first step equals that of single-process training, and warns the user if it does not."""

@@ -1,4 +1,4 @@
-"""Decides what this process compares when its script begins to read a loader."""
+"""Chooses which gradient checks a worker runs when its script begins to read a loader."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from paceline.first_step.first_step import FirstStep
 from paceline.first_step.same_samples import SameSampleGradient
 from paceline.paces import Sync
 
-# Returns None, or the batches for a copy of the script, in a forked process.
+# A gradient check. Returns None in the worker; in a forked copy of the worker, returns the batches for the script.
 BatchComparison: TypeAlias = "Callable[[Dealing], Iterator[Any] | None]"
 
 
 def comparisons(worker: object, models: Sequence[nn.Module], tell: Callable[[str, str], None]) -> list[BatchComparison]:
-    """``worker``: nothing is compared if the script runs alone, or on another host than the coordinator."""
+    """Returns the gradient checks for this worker. There are none if the script runs as a plain single process, or on
+    another host than the coordinator.
+    """
     if not isinstance(worker, Worker) or not isinstance(worker.seat, LocalSeat):
         return []
     job, context = worker.job, worker.seat.context
@@ -29,11 +31,11 @@ def comparisons(worker: object, models: Sequence[nn.Module], tell: Callable[[str
     if not averages or not is_new or job.stages > 1 or job.parties or job.check_first_step == "off":
         return []
     if worker.seat.rows.followed and not isinstance(job.pace, Sync):
-        return []  # other workers would change the rows of embeddings while copies read them
+        return []  # other workers would update the embedding rows while the check reads them
     first = FirstStep(worker, models, tell) if worker.rank == 0 else None
     found: list[BatchComparison] = [] if first is None else [first]
-    # With "hash" and "block", scripts may keep values of their own samples.
+    # With --assign hash or block, scripts may rightly keep per-sample state, so workers' gradients may differ.
     if not is_alone and isinstance(job.pace, Sync) and job.data == "shared" and job.assign == "round_robin":
-        # Comes first, since a copy must not compare again.
+        # This check runs first, so that it is not started inside a process that the other check has forked.
         found.insert(0, SameSampleGradient(worker, worker.seat, models, first))
     return found

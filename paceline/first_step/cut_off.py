@@ -1,4 +1,4 @@
-"""Cuts a copy of worker 0 off from the files, pipes and sockets that the script has open."""
+"""Disconnects a forked copy of a worker from the files, pipes and sockets that the script has open."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ from paceline.engine.process.private_view import cover_all, write_only_in
 
 
 def cut_off(kept: int, folder: str, *, writes: bool) -> None:
-    """Makes open files, pipes and sockets lead nowhere, but not descriptor ``kept``, and forbids writing elsewhere than
-    in ``folder``. ``writes``: files can be written, but only this process sees the change. Raises OSError."""
+    """Redirects open sockets, pipes and files opened for writing to dead ends, except for the descriptor ``kept``.
+
+    If ``writes`` is True, the process may write files, but only it sees the changes. Otherwise it may write only in
+    ``folder``. Raises OSError.
+    """
     null, (near, far) = os.open(os.devnull, os.O_RDWR), socket.socketpair()
     for number in map(int, os.listdir("/proc/self/fd")):
         if number in (0, kept, null, near.fileno(), far.fileno()):
@@ -27,11 +30,13 @@ def cut_off(kept: int, folder: str, *, writes: bool) -> None:
             is_written = stat.S_ISREG(mode) and flags & os.O_ACCMODE and not path.startswith(("/dev/shm", "/memfd:"))
             if stat.S_ISSOCK(mode):
                 os.dup2(near.fileno(), number)
-            elif is_written or stat.S_ISFIFO(mode) or number in (1, 2):  # a pipe may have batches for the worker
+            # Pipes are replaced too: reading one could take batches that are meant for the real worker.
+            elif is_written or stat.S_ISFIFO(mode) or number in (1, 2):
                 os.dup2(null, number)
-    _utils.python_exit_status = True  # else a DataLoader's iterator that is dropped here ends the worker's processes
+    # Otherwise a DataLoader iterator that is dropped in this fork would stop the real worker's loader processes.
+    _utils.python_exit_status = True
     for end in (near, far):
-        end.detach()  # stays open
+        end.detach()  # keeps the descriptor open after the socket object is freed
     os.environ["TMPDIR"] = tempfile.tempdir = folder
     if writes:
         current, home = os.getcwd(), os.path.realpath(os.path.expanduser("~"))

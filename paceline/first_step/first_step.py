@@ -33,12 +33,14 @@ from paceline.first_step.halves import FIRST, OTHERS, SECOND, SWAPPED, WHOLE, Ba
 from paceline.first_step.script_copy import BATCH_NORM, CopyRecorder, can_copy, own_tables, read_seen
 from paceline.first_step.words import Told, words_for
 
-_LIMIT_S = 20.0  # for all tries together
-_TRIES = 3  # the first passes over a loader may be no training
+_LIMIT_S = 20.0  # time limit in seconds for all attempts of the check together
+_TRIES = 3  # number of loops in which the check is tried, since the first ones may not train
 
 
 class Result(msgspec.Struct):
-    """``unknown``: why nothing was compared."""
+    """The outcome of the first-step check. ``told``: the warning for the user, if any. ``unknown``: the reason if the
+    gradients could not be compared, else "".
+    """
 
     told: Told = Told()
     unknown: str = ""
@@ -46,37 +48,40 @@ class Result(msgspec.Struct):
 
 @dataclass(frozen=True)
 class _CopyStarted(Exception):
-    """Raised in a new copy of the script, to leave the code that compares. ``still``: batch norm normalizes by its
-    running averages."""
+    """Raised in a newly forked copy of the worker, to leave the comparing code and continue the script. ``still``: True
+    if batch norm must use its running statistics.
+    """
 
     part: BatchPart
     still: bool
-    answer: int  # the pipe for what it computes
-    later: BatchPart | None  # what the script gets after its first step; None if the copy ends there
+    answer: int  # file descriptor of the pipe through which the copy sends its gradients
+    later: BatchPart | None  # the samples that the script gets after its first step; None to exit at that step
 
 
 class FirstStep:
-    """Makes the comparison once, on worker 0. Call it whenever the script begins to read a wrapped loader. ``tell``
-    gets a text and a kind of events.Notice."""
+    """Checks once, on worker 0, that averaged gradients equal those of single-process training. Call it whenever the
+    script begins to read a wrapped loader. ``tell``: shows a message; gets its text and its kind, such as "alarm".
+    """
 
     def __init__(self, worker: Worker, models: Sequence[nn.Module], tell: Callable[[str, str], None]) -> None:
         self._worker, self._models, self._tell, self._left = worker, models, tell, _TRIES
         self._took_s = 0.0
         self.has_told = False  # True if the user was warned
-        self._copy: _CopyStarted | None = None  # what this process is, if it is a copy of the script
+        self._copy: _CopyStarted | None = None  # set only in a forked copy of the worker: that copy's task
         self._record: CopyRecorder
-        self._answer = -1  # in the process that compares: the pipe to worker 0
+        self._answer = -1  # in the forked process that compares gradients: the pipe to worker 0
 
     def __call__(self, dealing: Dealing) -> Iterator[Any] | None:
-        """Returns None on worker 0, perhaps after some seconds. In a copy, returns the batches for the script. Raises
-        ConfigError with ``--check-first-step error``."""
+        """Runs the check, which may take seconds. Returns None in worker 0; in a forked copy of the worker, returns the
+        batches for the script. With ``--check-first-step error``, raises ConfigError if the gradients differ.
+        """
         if self._copy is not None:
             return self._record.give(batches(dealing, self._choose))
         if not self._left or not can_copy(self._worker, self._models, dealing):
             return None
         self._left -= 1
         result, begun_s = Result(), time.monotonic() - self._took_s
-        for writes in (False, True):  # protecting files that the script writes takes 0.3 s longer
+        for writes in (False, True):  # first try without allowing file writes: isolating them takes 0.3 s longer
             try:
                 with forked() as copy:
                     if not copy.pid:
@@ -105,7 +110,9 @@ class FirstStep:
         self._tell(f"first step {how}", "compared")
 
     def _in_copy(self, dealing: Dealing, folder: str, *, writes: bool) -> Iterator[Any]:
-        """Compares, in the first forked process. In the processes that it forks itself, yields the script's batches."""
+        """Runs in the fork of worker 0 that compares gradients. That process forks further copies, and only in those
+        does this generator yield batches to the script.
+        """
         try:
             cut_off(self._answer, folder, writes=writes)
             own_tables(self._worker, self._models)
@@ -116,7 +123,9 @@ class FirstStep:
         yield from self._record.give(chain([first], given))
 
     def _choose(self, make: MakeBatch) -> BatchPart:
-        """Called when samples were read. Returns which of them the script gets in this copy."""
+        """Returns which of the samples just read the script gets in this forked copy. On the first call, runs the
+        comparison, which forks these copies; the comparing process then exits.
+        """
         if self._copy is None:
             try:
                 result = self._compare()
@@ -131,10 +140,13 @@ class FirstStep:
         return self._copy.part
 
     def _compare(self) -> Result:
-        """Raises _CopyStarted in each forked process."""
+        """Forks copies that compute the gradients of a batch and of its halves, and compares these gradients. In each
+        copy, raises _CopyStarted instead of returning.
+        """
         has_norm = any(isinstance(layer, BATCH_NORM) for model in self._models for layer in model.modules())
         why = ""
-        # Some scripts need batches of one size. Others divide by the number of labels, which may be 0 in one half.
+        # Try several ways to halve the batch: some scripts need a fixed batch size, and others divide by the number of
+        # labels, which may be 0 in one half.
         for options in (
             BatchPart(),
             BatchPart(is_sorted=False),
@@ -150,7 +162,7 @@ class FirstStep:
                 why = "the gradients are not finite"
                 continue
             if found.kind != "equal" and options.is_sorted and 0 in (seen[1].samples, seen[2].samples):
-                continue  # with ``count``, a half without labels has no weight, but may have a gradient
+                continue  # with a custom sample count, a half may count as 0 samples and still have a gradient
             if found.kind != "equal":
                 found = judge(*seen, _run(replace(options, samples=SWAPPED)))
             is_norm = False
@@ -167,18 +179,25 @@ class FirstStep:
         return Result(unknown=why)
 
     def _later(self) -> str | None:
-        """Returns which samples the script gets after its first step, to show what it keeps from batch to batch."""
+        """Returns which samples the script gets after its first step, to test whether it keeps state between batches.
+        Returns None to skip that test.
+        """
         assign = self._worker.job.assign
         if assign == "block" or any(
             isinstance(layer, nn.RNNBase) for model in self._models for layer in model.modules()
         ):
-            return None  # that is for scripts that keep a state; without it, ``check_states`` proposes it
-        return OTHERS if assign == "hash" else FIRST  # with "hash", what is kept for each sample stays with its worker
+            return None  # with --assign block or an RNN, state between batches is expected
+        # With --assign hash, per-sample state is correct, so test with samples that the script has not seen.
+        return OTHERS if assign == "hash" else FIRST
 
 
 def _confirmed(weights: Finding, usual: Finding) -> Finding:
-    """Checks a weighted mean of sorted halves against the finding for halves in the loader's order. A sorted half may
-    have no label at all: then too many expressions fit, and a loss that mixes labelled samples looks like a mean."""
+    """Verifies the finding that the loss is a weighted mean (``weights``), which came from batch halves sorted by
+    label, against the finding for unsorted halves (``usual``).
+
+    A sorted half may have no label at all. Then too many weightings fit, and a loss that mixes samples can look like a
+    mean.
+    """
     if usual.kind == "mixes":
         return usual
     if abs(sum(weights.shares) - 1) < 1e-3:
@@ -191,8 +210,9 @@ def _decoded(answer: bytes) -> Result:
 
 
 def _run_all(options: BatchPart, *, still: bool = False, later: str | None = None) -> tuple[Seen, Seen, Seen] | None:
-    """Returns what the script computes from a batch and from its halves; None if it takes no optimizer step. ``later``:
-    the samples that follow both halves."""
+    """Returns the script's gradients for a whole batch and for each half; None if the script takes no optimizer step.
+    ``later``: the samples for a second step after each half.
+    """
     found = []
     for samples in (WHOLE, FIRST, SECOND):
         after = None if later is None or samples == WHOLE else replace(options, samples=later)
@@ -204,8 +224,9 @@ def _run_all(options: BatchPart, *, still: bool = False, later: str | None = Non
 
 
 def _run(part: BatchPart, *, still: bool = False, later: BatchPart | None = None) -> Seen | None:
-    """Forks a copy in which the script goes on with this part of its batch. Returns what the script has computed, or
-    None if it took no optimizer step. Raises _CopyStarted in the copy."""
+    """Forks a copy of this process in which the script continues with ``part`` of its batch. Returns the gradients that
+    the copy has computed, or None if it took no optimizer step. Raises _CopyStarted in the copy.
+    """
     pid, pipe = fork()
     if not pid:
         raise _CopyStarted(part, still, pipe, later)

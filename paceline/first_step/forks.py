@@ -1,4 +1,4 @@
-"""Forks copies of a worker, and reads what they answer."""
+"""Forks copies of a worker, and reads their results from a pipe."""
 
 from __future__ import annotations
 
@@ -25,16 +25,18 @@ _IDLE_S, _LOOK_S = 2.0, 0.5
 
 @dataclass(frozen=True)
 class ScriptFork:
-    """Both processes get one. ``pid``: 0 in the copy. ``pipe``: from the copy to the other process. ``folder``: where
-    the copy may write."""
+    """A fork of the worker, as seen by the parent or the child. ``pid``: the child's process ID, or 0 in the child.
+    ``pipe``: this process's end of the pipe from child to parent. ``folder``: where the child may write.
+    """
 
     pid: int
     pipe: int
     folder: str
 
     def answer(self, until_s: float) -> bytes | str:
-        """Returns what the copy has sent when it ends. If it waits for something, or takes until ``until_s``, returns
-        the reason in words."""
+        """Waits until the forked process exits, and returns the bytes that it has sent. If the process stays idle, or
+        the deadline ``until_s`` passes, returns a string with the reason instead.
+        """
         data, idle_s, before = b"", 0.0, activity(_PROC, self.pid)
         while time.monotonic() < until_s:
             if wait([self.pipe], _LOOK_S):
@@ -51,8 +53,9 @@ class ScriptFork:
 
 @contextmanager
 def forked() -> Iterator[ScriptFork]:
-    """Forks this process. In the first process, ends the copy and deletes its folder afterwards. Raises OSError there
-    if the machine has no room for a folder or a process."""
+    """Forks this process. When the parent leaves the ``with`` block, it kills the child and deletes the child's
+    temporary folder. Raises OSError if the folder or the process cannot be created.
+    """
     folder = tempfile.mkdtemp(prefix="paceline-")
     pid, pipe = fork()
     if not pid:

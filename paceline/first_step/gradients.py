@@ -1,7 +1,7 @@
-"""Decides from three gradients of a script if several workers train as one process does.
+"""Decides from three gradients whether several workers train like a single process.
 
 One gradient is that of a whole batch, the others are those of its two halves. If the loss is a mean over the samples,
-the first gradient is the mean of the others, and workers may average theirs.
+the first gradient is the mean of the other two, and averaging the workers' gradients is correct.
 """
 
 from __future__ import annotations
@@ -15,38 +15,42 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-SUMS = 64  # how many sums stand for a tensor
+SUMS = 64  # each tensor is compressed to this many sums of its values with random signs
 _LEAST = 1e-4  # relative difference below which gradients are equal
-_OF_NOISE = 10  # a difference counts if it is this many times the noise
+_OF_NOISE = 10  # a difference between gradients counts only above this multiple of the noise
 
-RandomSums: TypeAlias = "dict[str, list[float]]"  # name of a parameter or buffer -> ``sums_of`` a tensor
+RandomSums: TypeAlias = "dict[str, list[float]]"  # name of a parameter or buffer -> random projection of a tensor
 Vector: TypeAlias = "np.ndarray[Any, np.dtype[np.float64]]"
 
 
 class Seen(msgspec.Struct):
-    """What a copy of the script has computed from its batches, up to its optimizer step."""
+    """What a forked copy of the script has computed up to its optimizer step. Tensors are kept as random
+    projections.
+    """
 
-    gradients: RandomSums = {}  # after the backward pass
-    stepped: RandomSums = {}  # the same gradients at ``optimizer.step()``
+    gradients: RandomSums = {}  # the gradients right after the backward pass
+    stepped: RandomSums = {}  # the gradients at ``optimizer.step()``, after any changes by the script
     written: RandomSums = {}  # parameters and buffers that the script's loop has changed before the step
     samples: float = 0.0
-    counts: dict[str, float] = {}  # Python expressions over the batch -> their values
-    rounding: float = 0.0  # relative rounding error of the coarsest parameter
+    counts: dict[str, float] = {}  # possible divisors of the loss, as Python expressions -> their values
+    rounding: float = 0.0  # machine epsilon of the model's least precise dtype
     is_divided: bool = False  # True if the script has divided its loss by its number of samples
     mark: int = 0  # a hash of the first batch
-    later: RandomSums = {}  # gradients of another batch, which copies with other first batches get, too
+    later: RandomSums = {}  # gradients of a second batch, used to detect state kept between batches
 
 
 @dataclass(frozen=True)
 class Finding:
-    """How the whole batch's gradient follows from those of the halves.
+    """How the gradient of a whole batch relates to the gradients of its two halves.
 
-    ``kind``: "equal" (their mean, weighted by samples), "sum", "weights" (another weighted mean), "mixes" (no weighted
-    sum), "changes" (equal until the script changed the gradients), "writes" (the script's loop sets parameters or
-    buffers from the batch), "carries" (equal, but the next gradient depends on this batch) or "unknown" (gradients are
-    not finite). ``away``: relative difference from the mean over samples. ``shares``: weights of the two halves.
-    ``names``: for "weights", expressions that have these shares; else names of parameters or buffers, beginning with
-    those that differ most.
+    ``kind`` is "equal" (it is their mean, weighted by samples), "sum" (their sum), "weights" (a mean with other
+    weights), "mixes" (no weighted sum fits), "changes" (equal until the script changed the gradients), "writes" (the
+    script's loop sets parameters or buffers from the batch), "carries" (equal, but the next gradient depends on this
+    batch) or "unknown" (gradients are not finite).
+
+    ``away``: relative difference from the mean over samples. ``shares``: the fitted weights of the two halves.
+    ``names``: for "weights", Python expressions over the batch that yield these weights; otherwise names of parameters
+    or buffers, beginning with those that differ most.
     """
 
     kind: str
@@ -56,8 +60,9 @@ class Finding:
 
 
 def sums_of(tensor: Tensor) -> list[float]:
-    """Returns sums of the tensor's values with random signs. They keep linear relations between tensors, and about
-    their norm."""
+    """Returns a random projection of the tensor: 64 sums of its values with fixed random signs. The projection
+    preserves linear relations between tensors, and approximately their norms.
+    """
     tensor = tensor.detach()
     if tensor.is_sparse:  # the gradient of an embedding: a few rows
         rows, values = tensor._indices()[0], tensor._values()
@@ -75,8 +80,9 @@ def _signs(count: int) -> Tensor:
 
 
 def judge(whole: Seen, first: Seen, second: Seen, swapped: Seen | None = None) -> Finding:
-    """Compares the gradient of a batch with those of its halves. ``swapped``: of the same batch with the second half
-    first. It differs from ``whole`` by rounding, and by random numbers that depend on a sample's place in the batch."""
+    """Compares the gradient of a batch with those of its halves. ``swapped``: the result for the same batch with its
+    halves swapped. Its difference from ``whole`` measures the noise from rounding and random numbers.
+    """
     names = sorted({*whole.gradients, *first.gradients, *second.gradients})
     w, a, b = (_vector(seen.gradients, names) for seen in (whole, first, second))
     if not all(np.isfinite(vector).all() for vector in (w, a, b)):
@@ -96,11 +102,12 @@ def judge(whole: Seen, first: Seen, second: Seen, swapped: Seen | None = None) -
     (p, q), *_ = np.linalg.lstsq(np.stack([a, b], 1), w, rcond=1e-9)
     shares = float(p), float(q)
     if _norm(w - p * a - q * b) / size <= max(least, 0.01 * away):
-        if max(abs(p - 1), abs(q - 1)) < 0.01:  # a sum; divided by the usual batch size, it is a mean
+        # The loss is a sum over the samples. If the script divides it by the usual batch size, it is a mean after all.
+        if max(abs(p - 1), abs(q - 1)) < 0.01:
             return Finding("equal" if whole.is_divided else "sum", away, shares)
         if abs(p + q - 1) < 1e-3:
             return Finding("weights", away, shares, tuple(_with_share(first.counts, second.counts, shares[0])))
-        if abs(p - q) > 1e-3 and min(p, q) > 0:  # as of a sum that is divided by max(1, number of labels)
+        if abs(p - q) > 1e-3 and min(p, q) > 0:  # for example, a loss that is a sum divided by max(1, number of labels)
             return Finding("weights", away, shares)
     left = (w - share * a - (1 - share) * b).reshape(-1, SUMS)
     ranked = sorted(zip(names, left, strict=True), key=lambda one: -_norm(one[1]))
@@ -128,6 +135,8 @@ def _are_unlike(first: Seen, second: Seen, name: str) -> bool:
 
 
 def _with_share(first: dict[str, float], second: dict[str, float], share: float) -> list[str]:
-    """Returns what the loss may be a mean over: expressions whose value in the first half has this share."""
+    """Returns the expressions, such as a token count, that may be the loss's divisor: those for which the first half of
+    the batch has the fraction ``share`` of the total.
+    """
     totals = {name: first[name] + second[name] for name in first.keys() & second.keys()}
     return [name for name in first if totals.get(name) and abs(first[name] / totals[name] - share) < 1e-3]

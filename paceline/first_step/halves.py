@@ -1,7 +1,7 @@
-"""Gives a copy of the script a batch of its data, or one half of that batch.
+"""Gives a forked copy of the script a batch of its data, or one half of that batch.
 
-The halves are as unlike as possible: samples are sorted by labels, masks and lengths. A loss that leaves out padding,
-for example, weights such halves differently, though the script's first batches may show no padding at all.
+The halves are made as different as possible, by sorting samples by labels, masks and lengths. That exposes, for
+example, a loss that ignores padding, even if the script's first batches have no padding.
 """
 
 from __future__ import annotations
@@ -21,22 +21,25 @@ from paceline.data.loader import twin_of
 from paceline.data.pieces import take
 
 WHOLE, SWAPPED, FIRST, SECOND, OTHERS = "whole", "swapped", "first half", "second half", "others"
-_POOL = 64  # how many samples are read at least, to choose unlike halves from
-_EPOCHS = 40  # how often the data is read at most, by a script that needs many batches for a step
+_POOL = 64  # least number of samples to read, from which two dissimilar halves are chosen
+_EPOCHS = 40  # most passes over the data, for a script that needs many batches per step
 _IN_THIS_PROCESS = {"num_workers": 0, "persistent_workers": False, "pin_memory": False, "timeout": 0}
 
 
 @dataclass(frozen=True)
 class BatchPart:
-    """Which samples of a batch a copy of the script gets. ``is_sorted``: the halves are as unlike as possible, else in
-    the loader's order. ``is_double``: a half has each sample twice, for scripts whose batches must have one size."""
+    """Selects which samples of a batch a forked copy of the script gets.
+
+    ``is_sorted``: True to make the halves as different as possible, False to keep the loader's order. ``is_double``:
+    True to repeat each sample of a half, for scripts that need a fixed batch size.
+    """
 
     samples: str = WHOLE
     is_sorted: bool = True
     is_double: bool = False
 
     def rows(self, ranks: Sequence[list[float]], size: int) -> list[int]:
-        """Returns numbers of samples, for a batch of ``size``. ``ranks``: by which the read samples are sorted."""
+        """Returns the indices of the selected samples, for batch size ``size``. ``ranks``: each sample's sort key."""
         ranked = sorted(range(len(ranks)), key=ranks.__getitem__) if self.is_sorted else list(range(size))
         half, times = max(1, size // 2), 1 + self.is_double
         first, second, others = ranked[:half], ranked[-half:], ranked[half:-half][:half]
@@ -49,12 +52,13 @@ class BatchPart:
         }[self.samples]
 
 
-MakeBatch: TypeAlias = "Callable[[BatchPart], Any]"  # makes a batch from samples that were read
+MakeBatch: TypeAlias = "Callable[[BatchPart], Any]"  # collates the selected samples into a batch
 
 
 def batches(dealing: Dealing, choose: Callable[[MakeBatch], BatchPart]) -> Iterator[tuple[Any, float]]:
-    """Yields batches of the script's own loader, or parts of them, each with its number of samples. Calls ``choose``
-    when the samples of a batch were read."""
+    """Yields batches of the script's loader, or parts of them, each with its number of samples. ``choose`` is called
+    after each batch's samples are read, and selects the part.
+    """
     loader, count = dealing.whole, dealing.count
     if isinstance(loader, DataLoader):
         source, loader = loader, _in_this_process(loader)
@@ -83,7 +87,7 @@ def batches(dealing: Dealing, choose: Callable[[MakeBatch], BatchPart]) -> Itera
 
 
 def _in_this_process(loader: DataLoader[Any]) -> Any:
-    """Returns a copy of the loader that starts no processes, also if it reads another loader, as accelerate's does."""
+    """Returns a copy of the loader with ``num_workers=0``. Also copies nested loaders, such as Accelerate's."""
     twin = twin_of(loader)
     inner = {name: _in_this_process(one) for name, one in vars(twin).items() if isinstance(one, DataLoader)}
     vars(twin).update(_IN_THIS_PROCESS | inner)
@@ -101,8 +105,9 @@ def _made(batch: Any, choose: Callable[[MakeBatch], BatchPart]) -> Any:
 
 
 class _Pools:
-    """Joins the batches of a batch sampler until there are enough samples, and begins again when an epoch is over.
-    ``sizes`` gets the size of the first of the joined batches."""
+    """A batch sampler that merges consecutive batches into a pool of samples, and restarts after each epoch. It stores
+    the size of each pool's first batch in the list ``sizes``.
+    """
 
     def __init__(self, sampler: Any, sizes: list[int]) -> None:
         self._sampler, self._sizes = sampler, sizes
@@ -122,7 +127,7 @@ class _Pools:
 
 
 def _rank(sample: Any) -> list[float]:
-    """Returns the labels, masks and lengths by which samples are sorted. The last value of a sample counts first."""
+    """Returns a sample's sort key, made of its labels, masks and lengths. The sample's last field matters most."""
     rank: list[float] = []
     for value in reversed(list(values_in(sample))):
         if isinstance(value, Tensor | np.ndarray):
@@ -130,14 +135,16 @@ def _rank(sample: Any) -> list[float]:
             if not values.is_floating_point() or bool(((values == 0) | (values == 1)).all()):
                 rank += [float((values > 0).sum()), float(values.sum())]
             rank += [float(values.numel()), float((values == 0).sum())]
-            rank += [float(values)] if values.numel() == 1 else []  # a target, a reward
+            rank += [float(values)] if values.numel() == 1 else []  # a scalar, such as a target or a reward
         elif isinstance(value, int | float | str | bytes):
             rank.append(float(value if isinstance(value, int | float) else len(value)))
     return rank
 
 
 def counts_in(batch: Any) -> dict[str, float]:
-    """Returns what a loss may be a mean over: Python expressions, and their values in this batch."""
+    """Returns the counts that a loss may be divided by, such as the number of tokens that are not padding: Python
+    expression -> its value for this batch.
+    """
     found: dict[str, float] = {}
     items = batch.items() if isinstance(batch, Mapping) else enumerate(batch) if isinstance(batch, tuple | list) else ()
     for key, value in [("", batch)] if isinstance(batch, Tensor) else items:
@@ -147,16 +154,16 @@ def counts_in(batch: Any) -> dict[str, float]:
             if value.is_floating_point() and not bool(((value == 0) | (value == 1)).all()):
                 continue
             parts = {name: value}
-            if value.dim() == 2 and value.shape[1] > 1:  # language models predict all words but the first
+            if value.dim() == 2 and value.shape[1] > 1:  # language models predict all tokens but the first
                 parts[f"{name}[:, 1:]"] = value[:, 1:]
             for part, values in parts.items():
                 found[f"int(({part} != 0).sum())"] = float((values != 0).sum())
                 found[f"int(({part} != -100).sum())"] = float((values != -100).sum())
-            if value.dim() == 1:  # lengths
+            if value.dim() == 1:  # may hold sequence lengths
                 found[f"int({name}.sum())"] = float(value.sum())
         elif isinstance(value, list | tuple) and all(isinstance(one, Tensor) and one.dim() for one in value):
             found[f"sum(map(len, {name}))"] = float(sum(map(len, value)))
-    for name in ("num_nodes", "num_graphs"):  # of PyTorch Geometric
+    for name in ("num_nodes", "num_graphs"):  # attributes of PyTorch Geometric's batches
         if isinstance(number := getattr(batch, name, None), int):
             found[f"batch.{name}"] = number
     return found

@@ -1,9 +1,9 @@
-"""Compares what the workers compute from the same samples, when 2, 5 and 20 epochs are over.
+"""Checks after 2, 5 and 20 epochs that all workers compute the same gradient from the same samples.
 
-A script may have kept something of its own batches, such as weights of its losses that follow from the
-losses of the last epochs. In one process, that would come from the batches of all workers. Each worker forks a copy,
-which takes two steps on the same samples. The launcher compares the gradients. What differs between the two steps of a
-worker is noise: the script draws random numbers of its own.
+A script may keep state from its own batches, such as loss weights derived from earlier losses. In a single process,
+that state would come from all batches. Each worker forks a copy, which takes two steps on the same samples, and the
+launcher compares the workers' gradients. The difference between one worker's two steps measures the noise from the
+script's own random numbers.
 """
 
 from __future__ import annotations
@@ -33,23 +33,25 @@ from paceline.first_step.halves import BatchPart, MakeBatch, batches
 from paceline.first_step.script_copy import CopyRecorder, can_copy, own_tables, read_seen
 from paceline.protocol.messages import SameSamples
 
-_EPOCHS = (2, 5, 20)  # each comparison takes about 0.1 s for a small model
+_EPOCHS = (2, 5, 20)  # epochs after which workers compare gradients; about 0.1 s each for a small model
 _LIMIT_S = 5.0
-_TRIES = 3  # in a row: the script may read a loader for something else than training
+_TRIES = 3  # failed attempts in a row before the check gives up; a loop may not be for training
 _SAMPLES = BatchPart(is_sorted=False)
 
 
 class SameSampleGradient:
-    """Call it whenever the script begins to read a loader for training."""
+    """Computes this worker's gradient on samples common to all workers, and sends it to the launcher for comparison.
+    Call it whenever the script begins to read a loader for training.
+    """
 
     def __init__(self, worker: Worker, seat: LocalSeat, models: Sequence[nn.Module], first: FirstStep | None) -> None:
-        """``first``: if it has warned the user, there is nothing more to tell."""
+        """``first``: the check of the first step. If that has already warned the user, this check is skipped."""
         self._worker, self._seat, self._models, self._first = worker, seat, models, first
         self._left, self._tries = set(_EPOCHS), _TRIES
-        self._record: CopyRecorder | None = None  # only in the copy
+        self._record: CopyRecorder | None = None  # set only in the forked copy of the worker
 
     def __call__(self, dealing: Dealing) -> Iterator[Any] | None:
-        """Returns None. In the copy, returns the batches for the script."""
+        """Runs the check if it is due. Returns None in the worker, and the script's batches in its forked copy."""
         if self._record is not None:
             return self._record.give(iter(()))
         epochs, left_out, first = self._seat.progress.passes, self._seat.left_out, self._first
@@ -68,7 +70,7 @@ class SameSampleGradient:
         if seen is None:
             self._tries -= 1
             if isinstance(answer, str) or not self._tries:
-                self._left.clear()  # the next copies would compute nothing in time, either
+                self._left.clear()  # give up: later checks would fail or time out as well
             return None
         self._left.remove(epochs)
         self._tries = _TRIES

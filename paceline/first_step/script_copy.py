@@ -1,7 +1,7 @@
-"""Runs the script's own loop in a copy of worker 0, from a batch to the optimizer step, and records the gradients.
+"""Runs the script's own loop in a forked copy of a worker, up to the optimizer step, and records the gradients.
 
-The copy is a forked process. It takes no part in the run. It ends at the step, or at the step after that if it is to
-show what the script keeps from batch to batch.
+The copy takes no part in the run. It exits at the first step, or at the second if it tests whether the script keeps
+state between batches.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from paceline.params.rows import parameters_with_rows
 from paceline.params.table import is_window
 
 BATCH_NORM = nn.modules.batchnorm._BatchNorm
-_MOST_BATCHES = 40  # that a script may read before its first step
-_AFTER_STEP = 8  # batches that a script with several optimizers may read until each has stepped
+_MOST_BATCHES = 40  # most batches that a script may read before its first step
+_AFTER_STEP = 8  # most batches for a script with several optimizers, once one of them has stepped
 
 
 class CopiedWorker(Worker):
-    """Becomes the class of worker 0's object in a copy. What would reach other processes does nothing."""
+    """Replaces the worker's class in a forked copy, so that no call communicates with other processes."""
 
     record: CopyRecorder
 
@@ -55,7 +55,7 @@ class CopiedWorker(Worker):
 
     def loaded(self, parameters: Iterable[nn.Parameter]) -> None: ...
 
-    def add_exchange(self, *_: Any, **__: Any) -> NoReturn:  # the script has unfrozen parameters
+    def add_exchange(self, *_: Any, **__: Any) -> NoReturn:  # called if the script unfreezes parameters
         os._exit(1)
 
     def flush_metrics(self) -> None: ...
@@ -65,7 +65,7 @@ class CopiedWorker(Worker):
 
 
 class CopiedSeat(LocalSeat):
-    """Becomes the class of its seat."""
+    """Replaces ``LocalSeat``, the worker's link to the run, in a forked copy: its calls do nothing or exit."""
 
     def barrier(self) -> None: ...
 
@@ -80,7 +80,7 @@ class CopiedSeat(LocalSeat):
 
 
 class CopyRecorder:
-    """Records what the script computes in this copy, and sends it as ``Seen`` through the pipe ``answer``."""
+    """Records the gradients that the script computes in a forked copy, and sends them through the pipe ``answer``."""
 
     def __init__(
         self,
@@ -92,14 +92,15 @@ class CopyRecorder:
         later: Callable[[], Any] | None = None,
         mark: int = 0,
     ) -> None:
-        """``still``: batch norm normalizes by its running averages. ``later``: makes the batch that the script gets
-        after its first step; None if the copy ends there. ``mark``: a hash of the first batch."""
+        """``still``: True to make batch norm use its running statistics. ``later``: returns the batch that the script
+        gets after its first step; None to exit at that step. ``mark``: a hash of the first batch.
+        """
         seat = worker.seat
         assert isinstance(seat, LocalSeat), "only workers beside the coordinator are copied"
         self._exchanges, self._answer, self._later = worker.exchanges, answer, later
         self._seen, self._batches, self._stepped = Seen(mark=mark), 0, set[int]()
         self._is_later = False  # True after the first step
-        self.has_met = False  # True if the script has added something up over the workers
+        self.has_met = False  # True if the script has called ``run.sum`` or ``run.mean``
         self._began_s = time.monotonic()
         self._random = SteadyRandom()  # type: ignore[no-untyped-call]
         norms = [layer for model in models for layer in model.modules() if isinstance(layer, BATCH_NORM)]
@@ -119,7 +120,7 @@ class CopyRecorder:
         seed_all(0)
         worker.__class__, seat.__class__ = CopiedWorker, CopiedSeat
         vars(worker)["record"] = self
-        for store in seat.stores:  # all workers share their memory, too
+        for store in seat.stores:  # the fork must not touch ``run.store`` memory, which real workers share
             vars(store).update(push=_do_nothing, pull=_do_nothing, finish=_do_nothing)
         vars(seat.collectives)["ask"] = _leave
         _compute_simply(self._divided)
@@ -140,17 +141,17 @@ class CopyRecorder:
             self._batches += 1
             with self._random:
                 yield batch
-            seed_all(self._batches)  # all copies read the same data, whatever random numbers the script has drawn
+            seed_all(self._batches)  # so all forked copies read the same data, whatever the script has drawn
         self._end()
 
     def _accumulated(self, parameter: Tensor) -> None:
-        """Called after each backward pass, before the script clips the gradient or divides it."""
+        """Records a parameter's gradient after each backward pass, before the script can clip or scale it."""
         with _disable_current_modes():
-            if parameter.grad is not None and not self._is_later:  # a hook of the script may have used it already
+            if parameter.grad is not None and not self._is_later:  # a hook of the script may have cleared the gradient
                 self._seen.gradients[self._name(parameter)] = sums_of(parameter.grad)
 
     def _divided(self, loss: Any) -> None:
-        """Called before each backward pass."""
+        """Records, before each backward pass, whether the script has divided the loss by its number of samples."""
         with _disable_current_modes():
             self._seen.is_divided |= isinstance(loss, Tensor) and _is_divided_by(loss, self._seen.samples)
 
@@ -168,7 +169,7 @@ class CopyRecorder:
             self._send()
             self._is_later, self._batches = True, 0
             self._stepped.clear()
-            # What the script does between two batches may take long, such as an evaluation.
+            # Limit the time for the second step: the script may do something slow first, such as an evaluation.
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
             signal.setitimer(signal.ITIMER_REAL, 0.5 + 2 * (time.monotonic() - self._began_s))
 
@@ -177,15 +178,16 @@ class CopyRecorder:
 
     def _end(self) -> NoReturn:
         if self._is_later and (len(self._stepped) < len(self._exchanges) or self.has_met):
-            os._exit(0)  # what the script keeps may be the same on all workers, as it has added something up
+            # Send no second gradient: it is incomplete, or the script may synchronize its state with ``run.sum``.
+            os._exit(0)
         if self._stepped:
             self._send()
         os._exit(0)
 
     def _send(self) -> None:
-        """Sends what was seen so far."""
+        """Sends the gradients recorded so far to the parent process."""
         if not self._is_later:
-            # Gradients of optimizers that have not stepped are not complete.
+            # Keep only the gradients of optimizers that have stepped; the others may be incomplete.
             self._seen.gradients = {
                 name: self._seen.gradients.get(name, sums) for name, sums in self._seen.stepped.items()
             }
@@ -197,8 +199,8 @@ class CopyRecorder:
 
 
 def can_copy(worker: Worker, models: Sequence[nn.Module], dealing: Dealing) -> bool:
-    """True if the script begins to train, and a copy of this process could go on. A copy cannot use CUDA."""
-    is_main = threading.current_thread() is threading.main_thread()  # a copy has no other thread
+    """True if the script is about to train, and a fork of this process could continue it. A fork cannot use CUDA."""
+    is_main = threading.current_thread() is threading.main_thread()  # a fork keeps only the calling thread
     is_training = torch.is_grad_enabled() and any(model.training for model in models)
     if not (worker.exchanges and is_main and is_training) or dealing.whole is None:
         return False
@@ -206,7 +208,9 @@ def can_copy(worker: Worker, models: Sequence[nn.Module], dealing: Dealing) -> b
 
 
 def own_tables(worker: Worker, models: Sequence[nn.Module]) -> None:
-    """Gives a copy its own embedding tables with sparse gradients: all workers share their memory, and may train on."""
+    """Gives a forked copy private clones of the embedding tables with sparse gradients. The originals are in shared
+    memory, where other workers may keep updating them.
+    """
     with_rows = parameters_with_rows(models)
     for exchange in worker.exchanges:
         for parameter in exchange.parameters:
@@ -215,7 +219,7 @@ def own_tables(worker: Worker, models: Sequence[nn.Module]) -> None:
 
 
 def read_seen(data: bytes) -> Seen | None:
-    """Returns the last complete message of a copy that has ended."""
+    """Decodes the last complete result in ``data``, the bytes that a forked copy has sent; None if there is none."""
     seen = None
     while len(data) > 8 and len(data) >= (end := 8 + int.from_bytes(data[:8], "big")):
         seen, data = msgspec.msgpack.decode(data[8:end], type=Seen), data[end:]
@@ -230,7 +234,9 @@ def _leave(*_: Any, **__: Any) -> NoReturn:
 
 
 def _compute_simply(before_backward: Any) -> None:
-    """Turns off what would hide a difference or takes long: mixed precision, compiled code, DataLoader's processes."""
+    """Turns off features that would hide a gradient difference or take long: mixed precision, ``torch.compile`` and
+    DataLoader processes. Calls ``before_backward`` with the loss before each backward pass.
+    """
     backward, start = torch.autograd.backward, torch.amp.autocast_mode.autocast.__init__
 
     def watched(tensors: Any, *args: Any, **kwargs: Any) -> None:
@@ -249,7 +255,7 @@ def _compute_simply(before_backward: Any) -> None:
 
 
 def _read_here(iterator: Any) -> Any:
-    """Reads the next batch of an iterator whose processes belong to the worker."""
+    """Loads a DataLoader iterator's next batch in this fork, since its loader processes belong to the real worker."""
     kept = (
         iterator._dataset_kind,
         iterator._dataset,
@@ -275,6 +281,6 @@ def _is_divided_by(loss: Tensor, number: float) -> bool:
 
 
 def _glimpse(tensor: Tensor) -> list[float]:
-    """Returns some values, which show if the script has changed the tensor."""
+    """Returns an evenly spaced sample of the tensor's values, to detect cheaply whether the script changes it."""
     values = tensor.detach().flatten() if not tensor.is_contiguous() else tensor.detach().view(-1)
     return values[:: max(len(values) // 16, 1)].tolist()

@@ -1,4 +1,4 @@
-"""Says how several workers will train otherwise than one process, and what to write instead."""
+"""Writes the warnings that say how training with several workers differs from a single process, and how to fix it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _KEPT = "for an average: average = run.mean(average); for values of each sample:
 
 
 class Told(msgspec.Struct, frozen=True):
-    """What the user is told, in the parts of a warning; "" if workers train as one process."""
+    """The three parts of a warning to the user. All are empty if the workers train like a single process."""
 
     what: str = ""
     why: str = ""
@@ -21,15 +21,18 @@ class Told(msgspec.Struct, frozen=True):
 
 
 def words_for(found: Finding, *, is_batch_norm: bool, splits: bool = False, per_step: int | None = None) -> Told:
-    """``is_batch_norm``: without batch norm, workers would train as one process. ``splits``: ``--split-batches``.
-    ``per_step``: ``--batches-per-step``."""
+    """Returns the warning for a result of the gradient check. ``is_batch_norm``: True if batch norm alone causes the
+    difference. ``splits``, ``per_step``: the values of ``--split-batches`` and ``--batches-per-step``.
+    """
     told = _of_workers(found, is_batch_norm=is_batch_norm, splits=splits)
     return _of_batches(found, told, per_step, is_batch_norm=is_batch_norm) if per_step and told.what else told
 
 
 def _of_batches(found: Finding, told: Told, count: int, *, is_batch_norm: bool) -> Told:
-    """Rewords ``told`` for steps of ``count`` batches, in which most findings do not depend on the workers."""
-    if count == 1 and found.kind not in ("writes", "carries"):  # nothing is averaged
+    """Rewords the warning ``told`` for ``--batches-per-step count``, where gradients are averaged over the batches of a
+    step instead of over the workers.
+    """
+    if count == 1 and found.kind not in ("writes", "carries"):  # with one batch per step, no gradients are averaged
         return Told()
     what = told.what.replace("all workers' batches", "all batches of a step together")
     match found.kind:

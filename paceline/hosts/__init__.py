@@ -1,1 +1,1 @@
-"""Workers and parameter servers on other machines. NAME.py runs there, and NAME_proxy.py on the coordinator's host."""
+"""Remote workers and parameter servers. NAME.py runs on their machine; NAME_proxy.py on the coordinator's host."""

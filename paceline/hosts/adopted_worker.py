@@ -153,7 +153,11 @@ class AdoptedWorker:
         os.write(self._log, data)
 
     def terminated(self, *, comes_again: bool) -> None:
-        """Asks all workers to stop after the same step, after a SIGTERM. Any thread may call this method."""
+        """Asks all workers to stop after the same step, after a SIGTERM.
+
+        Kills this process instead if it may be restarted (``comes_again``) and another worker is missing already. Any
+        thread may call this method.
+        """
         if comes_again and self.context.board.misses_one:
             os.kill(os.getpid(), signal.SIGKILL)
         with suppress(Closed):

@@ -17,7 +17,8 @@ class ChangedRows:
     def __init__(self, memory: ExchangeMemory, spec: Spec) -> None:
         self._memory, self._spec = memory, spec
         self._told: dict[int, tuple[int, int]] = {}  # table -> (step, number of loaded checkpoints) at the last call
-        self._known: dict[int, torch.Tensor] = {}  # table -> the values sent last, if the table has no ``stamps``
+        # table -> the values sent last, for tables that do not record when each row changed
+        self._known: dict[int, torch.Tensor] = {}
 
     def take_changes(
         self, param: int, now: torch.Tensor, some: Sequence[tuple[int, int]] = ()
@@ -27,7 +28,8 @@ class ChangedRows:
         ranges = some or [(0, len(now))]
         if param not in self._memory.stamps:
             return self._compare(param, now, ranges)
-        done, loads = self._done(), self._memory.loads[0]  # read first: the next call finds rows that change after this
+        # read before the rows, so that the next call finds rows that change meanwhile
+        done, loads = self._done(), self._memory.loads[0]
         told, at = self._told.get(param, (-1, -1))
         self._told[param] = done, loads
         stamps = self._memory.stamps[param].numpy()

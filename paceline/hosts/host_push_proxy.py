@@ -28,12 +28,10 @@ def leave(memory: ExchangeMemory, context: Context) -> None:
 
 
 class HostPush:
-    """Contributes the gradient of worker ``context.rank`` to each step, averaged with other workers' gradients if
-    possible.
+    """Contributes the gradient of worker ``context.rank`` to each step, averaged with other workers' if possible.
 
-    ``members``: the workers of this host. ``crew``: all workers, if the hosts average gradients among themselves; else
+    ``members``: the ranks on the worker's host. ``crew``: all ranks if the hosts all-reduce their gradients, else
     empty. ``is_for_all``: each host computes the whole average, and the step waits only for the coordinator's host.
-
     ``fetch_average(number, weights)`` makes the worker average the gradients of step ``number``. It returns False if
     the average will not reach shared memory. ``fetch_own()`` makes the worker send its own gradient.
     """
@@ -70,8 +68,11 @@ class HostPush:
         return self.is_one and all(self._memory.slots[member].pushed_in(number) for member in self._members)
 
     def claim(self, number: int, loads: int) -> bool:
-        """Returns True if this proxy must send the newest parameters to the copy that its worker's host shares. The
-        caller then calls ``arrived``. First waits until no other proxy is sending older parameters. Raises Aborted."""
+        """Returns True if this proxy must send the newest parameters to its worker's host, whose workers share one
+        copy.
+
+        After sending, the caller calls ``arrived``. Blocks while another proxy sends older parameters. Raises Aborted.
+        """
         words, newest = self._memory.brought, host_pushes.version(number, loads)
         while self._board.wait(self._may_claim):
             with self._lock:
@@ -90,8 +91,11 @@ class HostPush:
         self._board.ring(self._rank)
 
     def push(self, number: int, weight: float, norm: int | None = None) -> None:
-        """Contributes this worker's gradient to step ``number``, or only to gradient norm ``norm`` of this step. Raises
-        Aborted, WorkersLost, ConfigError."""
+        """Contributes this worker's gradient to step ``number``.
+
+        With ``norm``, the gradient is used only to compute a gradient norm; ``norm`` numbers that request. Raises
+        Aborted, WorkersLost, ConfigError.
+        """
         memory, board, rank = self._memory, self._board, self._rank
         offers = self.offers and weight > 0  # a gradient with weight 0 is never averaged
         memory.offered[rank] = host_pushes.offer(number, norm) if offers else host_pushes.alone(number, norm)
@@ -106,7 +110,7 @@ class HostPush:
         board.ring(rank)
 
     def _column(self, number: int, norm: int | None) -> tuple[memoryview[int], int]:
-        """Returns the shared array, by rank, in which workers announce gradients, and the value that they write."""
+        """Returns the shared array in which each rank marks its gradient as ready, and the value to write there."""
         return (self._memory.pushed, number) if norm is None else (self._memory.asked, norm)
 
     def _is_in_average(self, number: int, norm: int | None) -> bool:
@@ -145,7 +149,7 @@ class HostPush:
         return answer
 
     def _have_offered(self, number: int, norm: int | None) -> bool | Waiting:
-        """True if all workers' gradients can be averaged, False if one cannot. Waiting: not known yet."""
+        """True if all workers' gradients can be averaged, False if one cannot, a ``Waiting`` while that is unknown."""
         if self._is_announced(number, norm):
             return True
         if norm is not None:
@@ -159,7 +163,8 @@ class HostPush:
         memory, lead = self._memory, self._lead
         for member in self._members:
             memory.slots[member].write_lies_in(number, lead)
-            if norm is None:  # for a step, not for a norm: the step updates the host's copy of the parameters
+            # only an optimizer step updates the host's copy of the parameters; a gradient norm does not
+            if norm is None:
                 memory.brought[member] = host_pushes.arrived(host_pushes.version(number, memory.loads[0]))
         words, least = self._column(number, norm)
         words[lead] = least

@@ -1,8 +1,9 @@
-"""Saves the run's last step on the standby's machine, after the coordinator's machine is lost.
+"""Saves a checkpoint of the last step on the standby (backup) machine, after the coordinator's machine is lost.
 
-At ``sync``, the first worker there has a mirror of the parameters and the optimizer's state (``allreduce/mirror.py``).
-Its proxy sends the position in the data with each step (``last_step_proxy.py``), and the worker notes its script's
-state after each step. Together these are a checkpoint, which the worker writes only if its hand asks for it.
+With ``--pace sync``, the standby's first worker has a copy of the parameters and the optimizer's state
+(``allreduce/mirror.py``). With each step, its proxy sends the position in the data (``last_step_proxy.py``), and the
+worker records its script's state. The worker writes all this as a checkpoint only if its machine's agent process
+(``starters/hand.py``) requests it.
 """
 
 from __future__ import annotations
@@ -42,25 +43,28 @@ _BEHIND = "this machine's copy of the parameters was not at the last step"
 
 
 class LastStep:
-    """Keeps what a checkpoint of the last step needs besides the mirror. ``hand``: a socket over which the hand names a
-    folder for the checkpoint. The worker answers why it has written none, or with an empty line, and then exits."""
+    """Writes a checkpoint of the last step from this worker's memory when the coordinator's machine is lost.
+
+    ``hand``: a socket on which this machine's agent process sends the folder for the checkpoint. The worker answers
+    with an empty line on success, else with the reason, and then exits.
+    """
 
     def __init__(self, seat: Caller, hand: socket.socket) -> None:
         self._seat, self._hand = seat, hand
-        self._position: mirrors.Position | None = None  # after the last step that the mirror has applied
-        self._script: tuple[dict[str, Any], Tensors] | None = None  # the script's state after that step
+        self._position: mirrors.Position | None = None  # the position in the data after the last step applied here
+        self._script: tuple[dict[str, Any], Tensors] | None = None  # the script's state after the last step
         self._sums = bytearray()  # a copy of the run's file of ``run.sum`` results
         hand.set_inheritable(False)
         threading.Thread(target=self._serve, name="paceline-last-step", daemon=True).start()
 
     def note_step(self, position: mirrors.Position) -> None:
-        """Called when the mirror has applied a step."""
+        """Records the position in the data. Called when this host's copy of the parameters has applied a step."""
         self._script, self._position = None, position
         if position.sums_start <= len(self._sums):
             self._sums[position.sums_start : position.sums_start + len(position.sums)] = position.sums
 
     def note_border(self) -> None:
-        """Called when the script has finished a batch. Copies no tensor."""
+        """Records the script's state between two steps, without copying tensors. Called after each batch."""
         if self._script is None and self._position is not None:
             with suppress(ConfigError):  # the script keeps a value that no checkpoint can hold
                 self._script = self._script_state()
@@ -86,7 +90,7 @@ class LastStep:
             os._exit(STOPPED)
 
     def _write(self, folder: Path) -> None:
-        """Raises HostError if this machine lacks a part of the last step, or cannot write it."""
+        """Writes the checkpoint. Raises HostError if this machine lacks a part of the last step, or cannot write it."""
         seat, position = self._seat, self._position
         if seat.keeper.rows is not None:
             raise HostError(_ROWS)
@@ -102,7 +106,7 @@ class LastStep:
         files = {stem: _stored(group) for stem, group in (groups | {"worker-0": tensors}).items()}
         Checkpoints(folder).write(state["step"], files, {"state": state, "worker-0": own})
         (folder / past_sums.NAME).write_bytes(self._sums[: position.sums_end])
-        if not _are_at(copies, state):  # the coordinator has answered after all
+        if not _are_at(copies, state):  # the parameters changed during the write: the coordinator was still alive
             raise HostError(_BEHIND)
 
     def _finish_batch(self, step: int) -> tuple[dict[str, Any], Tensors]:

@@ -1,4 +1,7 @@
-"""Tells the standby's worker with each step where the run is in its data. ``last_step.py`` is the worker's side."""
+"""Sends the run's position in the data, with each step, to the worker on the standby (backup) machine.
+
+That worker needs it for a checkpoint if the coordinator's machine is lost (``last_step.py``).
+"""
 
 from __future__ import annotations
 
@@ -11,18 +14,21 @@ from paceline.engine.epochs import past_sums
 from paceline.engine.worker.local_seat import LocalSeat
 from paceline.protocol.hosts import mirrors
 
-_SUMS_BYTES = 1 << 16  # with each step, until the worker has all results of a resumed run
+_SUMS_BYTES = 1 << 16  # the most bytes of past ``run.sum`` results that are sent with one step
 
 
 class Positions:
-    """Describes the steps of optimizer ``index``."""
+    """Builds, for each step of optimizer ``index``, the message with the run's position in the data."""
 
     def __init__(self, seat: LocalSeat, index: int) -> None:
         self._seat, self._index = seat, index
         self._sums, self._sent_bytes = str(seat.directory / past_sums.NAME), 0
 
     def after(self, number: int) -> mirrors.Position:
-        """Called when all gradients of step ``number`` are there, before this worker has applied it."""
+        """Returns the position in the data after step ``number``.
+
+        Called when all gradients of the step have arrived, before this worker has applied it.
+        """
         with self._seat.context.lock:
             state = self._seat.state_after(self._index, number)
         start, end, data = self._sent_bytes, self._sent_bytes, b""

@@ -1,4 +1,4 @@
-"""Calls the proxy of a remote worker, and does what the proxy asks for or decides meanwhile."""
+"""Sends a remote worker's calls to its proxy, and handles the proxy's requests while it waits for the answer."""
 
 from __future__ import annotations
 
@@ -33,10 +33,14 @@ _MOST_NOTES = 1000
 
 
 class Caller:
-    """The part of a remote worker that talks to its proxy. ``proxy`` and ``notes`` have a method for each call."""
+    """The RPC client of a remote worker.
+
+    Methods of ``proxy`` block until the worker's proxy process answers. Methods of ``notes`` queue a report, which is
+    sent with the next call.
+    """
 
     job: Job
-    decided: LastDecided  # about the script's loops
+    decided: LastDecided  # the coordinator's latest decisions about the script's loops over data loaders
     is_from_afar: bool  # True if the run's gradients are sent between hosts
     _is_newcomer: bool
 
@@ -50,18 +54,21 @@ class Caller:
         self._host = RemoteHost(rank, around, line, self.proxy)
         self.rows = RemoteRowCalls(self.proxy)
         self._local_steps = 0  # number of local steps of the first optimizer that were not reported yet
-        self._undecided: list[mirrors.Close] = []  # steps of the coordinator to apply after the proxy's answer
+        # optimizer steps of the coordinator that this host applies once the pending call is answered
+        self._undecided: list[mirrors.Close] = []
         self._fill: Callable[[], Any] = lambda: None  # sends the initial values of new tensors if the proxy asks
-        self._final_file: FinalFile | None = None  # only with ``--leave``
+        # describes the file for the trained weights; None without ``--leave``
+        self._final_file: FinalFile | None = None
         self.exchanges: list[RemoteExchange] = []
         self._buffers: list[Sequence[tuple[str, torch.Tensor]]] = []
         self.keeper = Keeper()
-        self.last_step: LastStep | None = None  # only in the standby's worker
+        # saves the last step if the coordinator is lost; None except on the backup machine
+        self.last_step: LastStep | None = None
         self._is_in_step = False  # True while the script waits for the answer to an optimizer step
 
     @property
     def has_many_notes(self) -> bool:
-        """True if the next report should be a call. Else one message could become too large, as in an evaluation."""
+        """True if so many reports are queued that they must be sent now, or one message could become too large."""
         return len(self._notes) > _MOST_NOTES
 
     def _ask(self, call: Call) -> Any:
@@ -70,7 +77,7 @@ class Caller:
         with self.line.asking():
             if not call.is_to(
                 Calls.step_optimizer, Calls.norm
-            ):  # these have waited already, when they sent the gradients
+            ):  # these two calls have already waited for the GPU, when they sent the gradients
                 for exchange in self.exchanges:
                     exchange.wait_for_device()
             self._send(call)
@@ -89,8 +96,10 @@ class Caller:
             raise HostError(f"the coordinator gave {type(call).__name__} an invalid answer: {error}") from None
 
     def end_step(self, step: int) -> None:
-        """Answers an optimizer step that the script waits in, in place of a coordinator that is lost. ``step``: the
-        run's last step. Any thread may call this."""
+        """Unblocks a script that waits in ``optimizer.step()`` for a lost coordinator, by making up the answer.
+
+        ``step``: the number of the run's last step. Any thread may call this.
+        """
         if self._is_in_step:
             self._is_in_step, was = False, self.status
             status = remote_messages.Status(step=step, deals=was.deals, workers=was.workers, first=was.first)
@@ -149,7 +158,7 @@ class Caller:
             self.line.link.send(remote_messages.Ask(notes, call, self.letters.take()))
 
     def _put_buffers(self, first: int = 0) -> None:
-        """Sends the buffers of all models from number ``first`` on."""
+        """Sends the proxy the buffers (such as BatchNorm statistics) of all wrapped models from index ``first`` on."""
         for index in range(first, len(self._buffers)):
             for place, (_, tensor) in enumerate(self._buffers[index]):
                 self.line.put(f"buffers/{index}/{place}", tensor)
@@ -190,10 +199,11 @@ class Caller:
             return
         if self.last_step is not None and position is not None:
             self.last_step.note_step(position)
-        if one.is_in_crew:  # the proxy has sent no gradients, and waits for no ``Took`` message
+        if one.is_in_crew:  # after an all-reduce between hosts, the proxy needs no acknowledgement of the step
             if sent_bytes := self._host.count_bytes():
                 self.notes.has_sent(index, sent_bytes)
-        elif one.host is None or one.host.is_lead:  # the one worker of this host that receives other hosts' gradients
+        # only the worker that receives other hosts' gradients acknowledges the step
+        elif one.host is None or one.host.is_lead:
             self.line.send(mirrors.Took(index, told.number))
 
     def _exchange(self, index: int) -> RemoteExchange:

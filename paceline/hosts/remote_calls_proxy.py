@@ -75,7 +75,10 @@ class Proxy(ProxyPasses, ProxyCalls):
                 exchange.stop()
 
     def _answer(self, ask: remote_messages.Ask) -> remote_messages.Answer:
-        """Runs the methods that the worker has called. Returns the last result, after sending its tensors."""
+        """Runs the worker's queued reports and then its call.
+
+        Sends the tensors of the answer, and returns the answer.
+        """
         value, failure = None, None
         try:
             for call in [*ask.notes, ask.call]:
@@ -95,10 +98,10 @@ class Proxy(ProxyPasses, ProxyCalls):
             failure = messages.Failed("SystemExit", "training is over")
         return remote_messages.Answer(self._status(ask.call), value, failure)
 
-    # --- ``ProxyCalls``; ``ProxyPasses`` has those about loaders ---
+    # --- calls of the worker; ``ProxyPasses`` answers those about data loaders ---
 
     def settle(self, process: RemoteProcessId) -> bool:
-        return False  # refused: the worker is using this proxy already
+        return False  # too late to switch to shared memory: the worker is using this proxy already
 
     def local_step(
         self, exchange: int, void: bool, bad: int | None = None, brings: bool = False, mask: bytes = b""
@@ -288,7 +291,8 @@ class Proxy(ProxyPasses, ProxyCalls):
                 continue
             exchange.part_if_edited()
             if exchange.is_whole is False:
-                apart.append(index)  # the worker then uses private memory for this optimizer, and requests parameters
+                # the worker must leave the all-reduce, and then requests its own copy of the parameters
+                apart.append(index)
             elif (told := exchange.follow()) is not None:
                 follow[index] = told
             elif (values := exchange.fill_mirror()) is not None:
@@ -301,7 +305,8 @@ class Proxy(ProxyPasses, ProxyCalls):
         total = self._line.mail.received_bytes + sent
         seat.progress.row.bytes_sent += total - self._counted_bytes
         self._counted_bytes = total
-        is_averaged_again = seat.over and call.is_to(Calls.end_loop)  # the end of training no longer changes ``passes``
+        # the last averaging of buffers, at the end of training, does not advance the epoch count
+        is_averaged_again = seat.over and call.is_to(Calls.end_loop)
         is_of_step = seat.batch_gradients is not None and call.is_to(
             Calls.claim_batch, Calls.store_batch, Calls.end_loop
         )

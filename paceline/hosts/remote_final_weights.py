@@ -1,4 +1,4 @@
-"""Sends what the file of ``--leave`` has, if a remote worker ends last. Its proxy then writes the file."""
+"""Sends a remote worker's part of the trained weights (``--leave``) to its proxy, if this worker ends last."""
 
 from __future__ import annotations
 
@@ -13,13 +13,16 @@ from paceline.hosts.links.worker_link import Line
 from paceline.hosts.remote_values import RemoteExchange
 from paceline.protocol.hosts.remote_messages import FinalTensor, FinalWeights
 
-Place: TypeAlias = tuple[int, int]  # optimizer, place of a parameter in it
+Place: TypeAlias = tuple[int, int]  # (index of an optimizer, index of a parameter in that optimizer)
 Named: TypeAlias = Callable[[Mapping[int, Place]], Mapping[str, torch.Tensor | Place]]
 
 
 def show_weights(named: Named, exchanges: Sequence[RemoteExchange], line: Line) -> FinalWeights:
-    """Sends the tensors that no optimizer shares, such as buffers and frozen parameters. ``named``: returns the file's
-    tensors by name, those of the given parameters as the given places."""
+    """Sends the tensors that the coordinator lacks, such as buffers and frozen parameters. Describes all weights.
+
+    ``named`` returns the weights by name. It gets a map from ``id(parameter)`` to (optimizer index, parameter index),
+    and returns this pair instead of the tensor for parameters in the map.
+    """
     shared = {id(p): (one.index, place) for one in exchanges for place, p in enumerate(one.parameters)}
     told = list[FinalTensor]()
     for name, value in named(shared).items():

@@ -1,4 +1,4 @@
-"""Writes the file of ``--leave`` for a remote worker that ends last."""
+"""Writes the trained weights to the file that ``--leave`` names, for a remote worker that ends last."""
 
 from __future__ import annotations
 
@@ -21,8 +21,10 @@ from paceline.protocol.hosts.remote_messages import Final, FinalTensor, FinalWei
 def write_final_weights(
     path: Path, exchanges: Sequence[Exchange], line: ProxyConnection, newest: Mapping[int, torch.Tensor]
 ) -> None:
-    """Asks the worker for names and for tensors that are not shared. ``newest``: ``id`` of a shared parameter -> value.
-    Raises ConfigError, HostError, WorkersLost."""
+    """Writes the trained weights to ``path``. Asks the worker for their names, and for tensors that only it has.
+
+    ``newest``: ``id()`` of a trained parameter -> its newest value. Raises ConfigError, HostError, WorkersLost.
+    """
     told = line.ask_worker(Final()).kept
     if told is None:  # the script has wrapped no model
         return

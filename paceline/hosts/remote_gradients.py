@@ -37,7 +37,7 @@ Outgoing: TypeAlias = tuple[str, torch.Tensor, int, int]  # (name, tensor, start
 
 
 class RemoteGradients(ScriptOptimizer):
-    """Sends the gradients of one optimizer. The subclass ``RemoteExchange`` sets the memory with the gradients."""
+    """Sends the gradients of one optimizer. The subclass ``RemoteExchange`` allocates the gradient buffer."""
 
     clipping: ClippingFactor
     ready: Ready
@@ -55,8 +55,10 @@ class RemoteGradients(ScriptOptimizer):
         self.host: HostMirror | None = None  # this host's copy of the parameters, if its workers share one
         self.is_in_crew = False  # True if this optimizer's gradients are averaged between hosts
         self.allreduce: AllReduce | None = None  # averages gradients with other workers; None: no all-reduce
-        self.make_allreduce: Callable[[], AllReduce] | None = None  # creates ``allreduce``, in a host's first worker
-        self._round: tuple[int, bool] | None = None  # of ``begin_average``: step number, whether to average
+        # factory for the all-reduce; set only in a host's lowest rank
+        self.make_allreduce: Callable[[], AllReduce] | None = None
+        # last arguments of ``begin_average``: step number, whether to average
+        self._round: tuple[int, bool] | None = None
         # Private memory for this worker's own gradients, if the coordinator's memory must get only averages.
         self.apart: PrivateGradient | None = None
         self.spread: Spread | None = None  # sends gradients to servers on other hosts; None if there are none
@@ -130,8 +132,11 @@ class RemoteGradients(ScriptOptimizer):
         return Pushed(mask, rows, offers)
 
     def _give(self) -> tuple[bytes, dict[int, int], bool]:
-        """Sends the gradients that were not sent during backward, or starts their all-reduce. Returns the first three
-        fields of ``Pushed``, which describes the gradients to the proxy."""
+        """Sends the gradients that were not sent during backward, or starts their all-reduce.
+
+        Returns a mask of the parameters with gradients, the row count of each sparse gradient, and whether the
+        gradients go to an all-reduce or to servers rather than to the proxy.
+        """
         if self.early is not None:
             places: Sequence[int] = self.early.gather()
             self.is_finite = self.early.was_finite
@@ -176,8 +181,11 @@ class RemoteGradients(ScriptOptimizer):
                 lay_rows(self.own_rows(param).rows, slot, param, table.entries[param])
 
     def bring_local(self, notes: list[Any]) -> None:
-        """Sends the result of this worker's local steps. ``notes``: reports of the steps. Sets ``brings`` in the
-        report of the last valid step, so that the proxy uses the result."""
+        """Sends the result of the optimizer steps that this worker has taken without synchronizing.
+
+        ``notes``: the queued reports of these steps. The last valid step's report is flagged, so that the proxy uses
+        the result.
+        """
         for place in range(len(notes) - 1, -1, -1):
             note = notes[place]
             if note.is_to(Notes.local_step) and note.exchange == self.index and not note.void and note.bad is None:
@@ -260,7 +268,7 @@ class RemoteGradients(ScriptOptimizer):
             self.early.forget_announced()
 
     def _write_local(self) -> None:
-        """Writes the result of local steps to the gradient buffer: parameters with ``--pace local``, else gradients."""
+        """Fills the gradient buffer after unsynchronized steps: with parameters at ``--pace local``, else gradients."""
         assert self.inner is not None
         if not self._pace.averages_parameters:
             self.inner.brought()

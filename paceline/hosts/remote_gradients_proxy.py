@@ -26,8 +26,11 @@ from paceline.protocol.hosts.calls import Pushed, SharedOptimizer
 
 
 class ProxyGradients:
-    """Receives a remote worker's gradients for optimizer ``index``. ``local`` applies steps. The subclass
-    ``ProxyExchange`` sends the new parameters."""
+    """Receives a remote worker's gradients for optimizer ``index``.
+
+    ``local``: the proxy's own wrapped optimizer, which applies the steps. The subclass ``ProxyExchange`` sends the new
+    parameters.
+    """
 
     def __init__(
         self, local: Exchange, index: int, asked: SharedOptimizer, context: Context, line: ProxyConnection
@@ -102,7 +105,7 @@ class ProxyGradients:
             raise ConfigError(f"worker {self._line.rank} sent the average gradient of {len(mask)} parameters")
         self._forget()
         for place in self._slot.rows if self._memory != mirrors.COORDINATOR else ():
-            # Stores only the number of rows. With an all-reduce, rows arrive later if the worker must send its own.
+            # Stores only the number of sparse rows. After an all-reduce, the worker sends the rows only on request.
             self._received.count_rows(place, counts.get(place, 0))
         self._push.mask = mask
         if self._host is not None:
@@ -165,9 +168,12 @@ class ProxyGradients:
 
 
 class ReceivedGradients:
-    """Receives the gradients of optimizer ``index``. ``in_slot``: receives them in the worker's gradient buffer in
-    shared memory. ``counts``: index of an embedding table -> number of rows in its gradient, negative if a row occurs
-    twice. The methods raise ConfigError for invalid rows."""
+    """Receives a remote worker's dense and sparse gradients for optimizer ``index``.
+
+    ``in_slot``: the gradients arrive directly in the worker's buffer in shared memory. The methods' ``counts`` maps the
+    index of an embedding table to its gradient's row count, negative if a row occurs twice. Invalid rows raise
+    ConfigError.
+    """
 
     def __init__(self, mail: Mail, index: int, table: TensorTable, slot: Slot, *, in_slot: bool) -> None:
         self._mail, self._index, self._table, self._slot, self._in_slot = mail, index, table, slot, in_slot

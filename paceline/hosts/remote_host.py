@@ -50,12 +50,15 @@ class RemoteHost:
         self._has_joined = False  # True once this worker has tried to join the all-reduce between hosts
         self._is_in_crew = False  # True if this worker's gradients are averaged between hosts
         self._averaging: list[RemoteExchange] = []  # optimizers whose gradients may be averaged before sending
-        self._behind: set[int] = set()  # optimizers of which this worker could not apply a step of the coordinator
+        # indices of optimizers for which this worker failed to repeat the coordinator's step
+        self._behind: set[int] = set()
         self._told_bytes = 0  # number of bytes sent to other hosts before the last ``count_bytes()``
 
     def choose_averaging(self, job: Job, told: Any, *, is_newcomer: bool) -> None:
-        """Decides how this worker's gradients are averaged, and may join the all-reduce between hosts. ``told``: the
-        coordinator's answer to ``introduce``."""
+        """Decides how this worker's gradients are averaged, and may join the all-reduce between hosts.
+
+        ``told``: the coordinator's description of its host, from the worker's first call.
+        """
         self._codec = codec.make(job.codec)
         self._placement = Placement(
             job,
@@ -70,7 +73,7 @@ class RemoteHost:
             self._join()
 
     def _join(self) -> None:
-        """Joins the all-reduce between hosts, if all workers of this host can. The first one connects to others."""
+        """Joins the all-reduce between hosts if all workers of this host can. The lowest rank opens the connections."""
         self._has_joined = True
         lead, *others = self._members
         can = self._placement.place(reduces=True) != mirrors.OWN
@@ -222,7 +225,7 @@ class RemoteHost:
         except Broken:
             if not one.is_in_crew or self._peers is None:
                 self.leave(one)
-            else:  # a worker that averages with other hosts leaves the all-reduce in ``check``
+            else:  # ``check`` makes this worker leave the all-reduce between hosts after the step
                 self._behind.add(one.index)
             return False
         one.begin_average(told.number + 1, is_on=True)
@@ -249,8 +252,10 @@ class RemoteHost:
             one.replica.adopt()
 
     def heed(self, asked: mirrors.SendAverage | mirrors.SendOwn, one: RemoteExchange) -> int | None:
-        """Sends the coordinator the averaged gradient, or this worker's own. Returns how many bytes went to other
-        hosts."""
+        """Sends the coordinator the averaged gradient or this worker's own, as requested.
+
+        Returns the number of bytes sent to other hosts, or None if there is no average.
+        """
         if isinstance(asked, mirrors.SendOwn):
             one.send_own()
             return None

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 
 class LastDecided:
-    """Implements ``Decided`` (``engine/epochs/script_loops.py``) with the status in the proxy's last answer."""
+    """The coordinator's decisions about the script's loops, such as the epoch number, from the proxy's last answer.
+
+    Implements ``Decided`` (``engine/epochs/script_loops.py``).
+    """
 
     def __init__(self, seat: RemoteSeat) -> None:
         self._seat = seat
@@ -72,7 +75,7 @@ class RemoteSizes:
 
     def __init__(self, proxy: Calls) -> None:
         self._proxy = proxy
-        self.cuts = cache(self._cuts)  # an earlier division of an epoch does not change any more
+        self.cuts = cache(self._cuts)  # cached: the batch sizes of an earlier division of an epoch never change
 
     def window_sizes(self, loader: int, epoch: int, deal: int) -> SizesOf | None:
         if not self._proxy.divide(loader, epoch, deal, 0):

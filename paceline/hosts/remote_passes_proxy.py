@@ -47,7 +47,8 @@ class ProxyBuffers:
         return True
 
 
-_WITH_BATCHES = (Calls.fetched, Calls.drawn, Calls.more, Calls.needs_ghost)  # not while the script replays epochs
+# calls that need real batches; invalid while a resumed script skips epochs that are done
+_WITH_BATCHES = (Calls.fetched, Calls.drawn, Calls.more, Calls.needs_ghost)
 
 
 class ProxyPasses:
@@ -57,10 +58,11 @@ class ProxyPasses:
     def __init__(self, seat: LocalSeat, buffers: ProxyBuffers) -> None:
         self._seat, self._passes, self.buffers = seat, seat.passes, buffers
         self._begun: set[int] = set()  # loaders over which an epoch has begun
-        self._read: set[int] = set()  # those with an epoch that was no replay
+        # loaders that have begun a real epoch, not only one that is skipped after a resume
+        self._read: set[int] = set()
 
     def answer_of_loop(self, call: Call) -> Any:
-        """Lets ``Passes`` answer one of ``LoopCalls``."""
+        """Validates a call about the script's loop over a data loader, and returns the answer to it."""
         loader: Any = getattr(call, "loader", None)
         if call.is_to(Calls.begin_loop, Calls.reads):
             self._known(loader)

@@ -1,4 +1,7 @@
-"""Lets a remote worker's embeddings use row servers. Only addresses and steps pass through the worker's proxy."""
+"""Forwards the control calls of a remote worker's embeddings to its proxy: server addresses and step reports.
+
+The embedding rows go directly between the worker and the servers that store them.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ class RemoteRowCalls(RowCalls):
         self._proxy.serve_rows(told)
 
     def note_steps(self, recent: dict[int, RecentSteps]) -> None:
-        """Called with the steps in each answer of the proxy."""
+        """Records the recent steps of each optimizer, which the proxy reports in every answer."""
         for index, newer in recent.items():
             self._recent[index] = self._recent.get(index, RecentSteps()).followed_by(newer, MAX_WORKERS)
 
@@ -37,6 +40,6 @@ class RemoteRowCalls(RowCalls):
 
 
 def coordinator_address(context: Context) -> str:
-    """Returns where other hosts reach the coordinator's; empty if the run has only this host."""
+    """Returns the address at which other hosts reach the coordinator's host; empty if the run has only this host."""
     role = context.roles.get("worker")
     return "" if role is None else msgspec.msgpack.decode(role.told, type=Door).host

@@ -1,4 +1,4 @@
-"""Takes part in a run for a worker that torchrun, Ray or SSH has started. A proxy process on the coordinator's host
+"""The client side of a remote worker, which torchrun, Ray or SSH has started. A proxy process on the coordinator's host
 answers its calls.
 
     Worker --> RemoteSeat --Ask--> link --> proxy: a LocalSeat in the coordinator's memory --Answer--> Worker
@@ -55,14 +55,18 @@ from paceline.protocol.hosts.calls import Calls, Pushed, calling
 
 
 class RemoteSeat(Caller):
-    """Implements ``Seat`` (``engine/worker/seat.py``), whose docstrings explain the methods. Not thread-safe."""
+    """Gives a remote worker access to the run by calling its proxy process. Not thread-safe.
+
+    The methods are documented in ``Seat`` (``engine/worker/seat.py``).
+    """
 
     def __init__(self, line: Line, rank: int, around: Topology) -> None:
-        """Raises NotLetIn until the coordinator has noticed that this worker's earlier process is dead."""
+        """Registers with the proxy. Raises NotLetIn while the coordinator takes this rank's old process for alive."""
         super().__init__(line, rank, around)
         self.left_out: LeftOut | None = LeftOut(asked_rank=True)
         self.decided, self.loop_calls = LastDecided(self), calling(self._tell_of_loop)
-        self._trained_on: set[int] = set()  # loaders whose last loop has taken optimizer steps
+        # indices of loaders during whose last epoch the script has stepped an optimizer
+        self._trained_on: set[int] = set()
         self._computed_s = 0.0  # how long the script has computed before the current step
         notes = self.notes
         self.tell, self.dropped, self.computes = notes.tell, notes.dropped, notes.computes
@@ -108,7 +112,7 @@ class RemoteSeat(Caller):
 
     @property
     def averaged(self) -> dict[int, float]:
-        """Empty without ``--layout`` and without embeddings on row servers."""
+        """Rank -> its gradient's weight in the last average. Empty without ``--layout`` or embeddings on servers."""
         return self.status.averaged
 
     @property
@@ -132,11 +136,11 @@ class RemoteSeat(Caller):
             exchange.spread = Spread(exchange.index, exchange.spec, self._servers)
         if replaces is None:
             kind = self._host.allocate(exchange)
-        else:  # from now on, this worker's gradients are not averaged before sending
+        else:  # the optimizer is wrapped anew: from now on, this worker sends its own gradients, without an all-reduce
             if self.job.pace.averages_gradients:
                 self._host.leave(self.exchanges[index])
             else:
-                self.proxy.meet({})  # sends the result of local steps, which the new exchange does not have
+                self.proxy.meet({})  # sends the result of unsynchronized steps before the old wrapper is replaced
             kind = mirrors.OWN
             exchange.allocate(kind)
         members, crew = self._host.members(exchange, kind)
@@ -227,7 +231,7 @@ class RemoteSeat(Caller):
             self._local_step(one, void=void)
             return not void
         settings = one.changed_settings()
-        # With ``--batches-per-step``, ``store_batch`` has sent the gradient.
+        # With ``--batches-per-step``, no gradient is sent here: it was sent after each batch.
         pushed, edits = one.bring(void=void or one.spec.batches > 0), self._put_edits(one)
         pushed = msgspec.structs.replace(pushed, computed_s=self._computed_s)
         is_applied = self.proxy.step_optimizer(index, void, pushed, settings, edits)
@@ -256,7 +260,7 @@ class RemoteSeat(Caller):
         return edits
 
     def _tell_of_loop(self, call: Any) -> Any:
-        """Sends a call of ``ScriptLoops``: now, or with the next call if it needs no answer."""
+        """Sends the proxy a call about the loop over a data loader. A call that needs no answer is usually queued."""
         if self.last_step is not None and call.is_to(Calls.border, Calls.begin_loop, Calls.end_loop):
             self.last_step.note_border()
         is_due = call.is_to(Calls.border) and (self.status.saves or self.has_many_notes)
@@ -273,7 +277,7 @@ class RemoteSeat(Caller):
         return self._ask(call)
 
     def _end_pass(self) -> None:
-        """Called before the end of an epoch, with the same purpose as ``Exchange.end_pass``."""
+        """Sends the parameters that the script itself has changed since the last step. Called at an epoch's end."""
         for one in self.exchanges if self.job.pace.averages_gradients and self.status.joined else ():
             if edits := self._put_edits(one):
                 self.proxy.edit(one.index, edits)
@@ -292,17 +296,21 @@ class RemoteSeat(Caller):
         one = self.exchanges[index]
         return self.proxy.norm(index, Pushed() if one.spec.batches else one.measure(), chosen, order)
 
-    # --- what the script loads ---
+    # --- parameters and optimizer state that the script loads ---
 
     def loading(self, index: int) -> None:
         self.exchanges[index].begin_load()
 
     def loaded(self, index: int) -> None:
-        """All workers get the parameters before the next step: a script may load averaged weights for an evaluation,
-        then restore its own."""
+        """Records that the script has loaded parameters.
+
+        They reach the other workers only before the next step, since a script may load averaged weights for an
+        evaluation and then restore its own.
+        """
         self.exchanges[index].loads += 1
         if not self.status.joined:
-            self._share_loaded([self.exchanges[index]])  # the run's values replace them
+            # this worker has not joined yet, so the run's parameters overwrite the loaded ones
+            self._share_loaded([self.exchanges[index]])
 
     def _share_loaded(self, exchanges: Sequence[RemoteExchange]) -> None:
         """Sends all workers the parameters that the script has loaded, unless it has restored the old values since."""
@@ -318,7 +326,8 @@ class RemoteSeat(Caller):
         one = self.exchanges[index]
         if not one.shares_state:
             if not self.status.joined:
-                self.proxy.load_checkpoint(index, False, None)  # the script may continue from its own checkpoint
+                # reports the load without the state: the script may be resuming from its own checkpoint
+                self.proxy.load_checkpoint(index, False, None)
             return
         self.proxy.load_checkpoint(index, False, self.line.put_document("state", state_by_number(one.optimizer)))
         if one.inner is None:
@@ -327,7 +336,7 @@ class RemoteSeat(Caller):
     def _show_state(self, one: RemoteExchange) -> None:
         told, trained = self.proxy.show_state(one.index), parameters_in(one.optimizer)
         for parameter, values in self._mail.take_states("shown", told, one.parameters):
-            if parameter in trained:  # else the script has removed it from the optimizer
+            if parameter in trained:  # skips parameters that the script has removed from the optimizer
                 one.optimizer.state[parameter] = values
 
     # --- reports ---
@@ -355,7 +364,7 @@ class RemoteSeat(Caller):
         """Does nothing: the proxy sends the metrics."""
 
     def finish(self) -> None:
-        """Raises SystemExit if the run was stopped, or if the coordinator or a server is lost."""
+        """Reports the script's end. Raises SystemExit if the run was stopped or the coordinator or a server is lost."""
         if self.line.is_ending:
             raise SystemExit(STOPPED)
         if not self.line.is_over:

@@ -17,7 +17,10 @@ from paceline.protocol.hosts.calls import SharedOptimizer
 
 
 class ProxyStore:
-    """The proxy's end of a ``run.store``. The constructor is a collective. Invalid tensors raise ConfigError."""
+    """Applies a remote worker's pushes and pulls to a ``run.store``, a set of tensors that all workers update.
+
+    The constructor is a collective. Invalid tensors raise ConfigError.
+    """
 
     def __init__(self, seat: LocalSeat, asked: SharedOptimizer, line: ProxyConnection) -> None:
         optimizer, names, _ = make(asked)

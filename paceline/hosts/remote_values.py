@@ -47,13 +47,16 @@ class RemoteExchange(RemoteGradients):
         self._is_from_afar, self._codec = seat.is_from_afar, codec.make(seat.job.codec)
         self.mirror: Mirror | None = None
         self.loads = 0  # how often the script has loaded parameters since they were last sent to all workers
-        # Checksums of the parameters before the script loaded others, which other workers may lack. None: they do not.
+        # Checksums of the parameters from before the script loaded new ones. None if no load is waiting to be shared.
         self._before_loads: list[int] | None = None
         self.is_adopted = False  # True once the script's parameters have the values that all workers share
         self._settings = optimizers.Settings(optimizer)
 
     def allocate(self, kind: str) -> None:
-        """Allocates private memory for received parameters, if ``kind`` is OWN or MIRROR (see ``mirrors.py``)."""
+        """Allocates private memory for the parameters, if this worker keeps a copy of its own.
+
+        ``kind``: where the parameters are stored, a constant of ``protocol/hosts/mirrors.py``.
+        """
         self.shares_memory = kind == mirrors.COORDINATOR
         if kind == mirrors.MIRROR:
             self.use_mirror(Mirror(self.spec, self.index, self._rank, ExchangeMemory.private(self.spec)))
@@ -84,9 +87,9 @@ class RemoteExchange(RemoteGradients):
         self._use(mirror.memory, self.spec, self._rank)
 
     def _use(self, memory: ExchangeMemory, spec: Spec, rank: int) -> None:
-        """From now on, reads parameters from this memory, and writes gradients to slot ``rank`` there."""
+        """From now on, reads parameters from this memory, and writes gradients to the buffer of ``rank`` in it."""
         self._memory, self.ready = memory, Ready(memory, rank, len(self.all_buckets))
-        if self.make_allreduce is None:  # the hosts do not average, or have stopped before this memory was mapped
+        if self.make_allreduce is None:  # without an all-reduce, this worker needs no private gradient buffer
             self.apart = None
         self.replica = Replica(
             self.optimizer,
@@ -96,7 +99,8 @@ class RemoteExchange(RemoteGradients):
             rank,
             views=False,
             apart=self.apart,
-            travels=self._is_from_afar and not self.spec.batches,  # a batch's gradient has one form on all hosts
+            # with ``--batches-per-step``, all hosts must store a batch's gradient in the same format
+            travels=self._is_from_afar and not self.spec.batches,
             before_rewriting=self.flush,
         )
         self.clipping = ClippingFactor(self.replica.has_written)
@@ -160,7 +164,8 @@ class RemoteExchange(RemoteGradients):
                 values = mail.take(f"rows/{self.index}/{place}", shared.dtype, (len(numbers), entry.row))
                 check_numbers(numbers, len(shared), f"the update of {entry.name}")
                 shared[numbers] = values
-        if self._before_loads is None:  # else the script may be evaluating averaged weights
+        # keeps parameters that the script has just loaded, such as averaged weights for an evaluation
+        if self._before_loads is None:
             self.replica.pull()
 
     def take_from_servers(self, told: remote_messages.Await) -> None:
@@ -169,7 +174,7 @@ class RemoteExchange(RemoteGradients):
         with self._line.kept():
             self.spread.take_newest(told, lambda param: self.replica.shared[param])
 
-    # --- for a checkpoint of the mirror: as in ``Exchange`` ---
+    # --- values for a checkpoint of this host's copy of the parameters ---
 
     def shared_values(self) -> Iterator[tuple[str, torch.Tensor]]:
         return zip((entry.name for entry in self.spec.table.entries), self.replica.shared, strict=True)
@@ -177,18 +182,18 @@ class RemoteExchange(RemoteGradients):
     def shared_state(self) -> Iterator[tuple[str, dict[str, Any]]]:
         return ((entry.name, self.memory.state.view(place)) for place, entry in enumerate(self.spec.table.entries))
 
-    # --- what the script loads ---
+    # --- parameters that the script loads ---
 
     def begin_load(self) -> None:
-        """Called before the script loads parameters."""
+        """Records checksums of the parameters before the script loads new ones, to find out later if they changed."""
         if self._before_loads is None:
             self._before_loads = [checksum(parameter) for parameter in self.parameters]
 
     def end_load(self, *, joined: bool) -> bool:
-        """Returns False if the script has restored its old values since. Else all workers need the loaded ones."""
+        """True if the script has loaded parameters that all workers need; False if it has restored the old ones."""
         before, self._before_loads = self._before_loads, None
-        # Another worker of this host may already have loaded the same values into the copy that they share. A worker
-        # that has not ``joined`` yet may have got them from the run.
+        # Equal checksums prove nothing in two cases: another worker of this host may have loaded the same values into
+        # their shared copy, or a worker that has not joined yet may have received them from the run.
         is_unclear = self.host is not None or not joined
         return before is not None and (is_unclear or before != [checksum(parameter) for parameter in self.parameters])
 

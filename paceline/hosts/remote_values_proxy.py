@@ -49,14 +49,16 @@ _SHOW_VALUES = (
 def wrap(
     seat: LocalSeat, asked: SharedOptimizer, line: ProxyConnection
 ) -> tuple[ProxyExchange, tuple[int, int] | None]:
-    """Shares a remote worker's optimizer (a collective). Also returns the process ID and file descriptor of the
-    coordinator's memory, if the worker maps this memory. Raises ConfigError."""
+    """Rebuilds and wraps a remote worker's optimizer in its proxy. A collective. Raises ConfigError.
+
+    Returns the wrapper and, if the worker maps the coordinator's memory, the process ID and file descriptor for that.
+    """
     collectives, shares_memory = seat.collectives, asked.memory == mirrors.COORDINATOR
     index = len(seat.exchanges) if asked.replaces is None else asked.replaces
     if index > len(seat.exchanges):
         raise ConfigError(f"worker {seat.rank} wants to replace exchange {index}, which does not exist")
     optimizer, names, with_rows = make(asked)
-    if not asked.parameters:  # the worker's optimizer has only embeddings on row servers
+    if not asked.parameters:  # the worker's optimizer trains only embeddings that are stored on servers
         add_window(optimizer)
     check_crew(asked, seat.rank, seat.context.job.workers)
     collectives.keeps = shares_memory
@@ -78,7 +80,7 @@ def wrap(
 
 
 class ProxyExchange(ProxyGradients):
-    """Receives a remote worker's gradients for optimizer ``index``, and sends parameters. ``local`` applies steps."""
+    """The proxy's side of a remote worker's optimizer ``index``: receives gradients, and sends new parameters."""
 
     def __init__(
         self, local: Exchange, index: int, asked: SharedOptimizer, context: Context, line: ProxyConnection
@@ -92,7 +94,8 @@ class ProxyExchange(ProxyGradients):
         self._changed = ChangedRows(local.memory, local.spec)
         self._is_lead = context.rank == self._members[0]
         self._forward: Forward | None = None
-        self.positions: Positions | None = None  # only for the standby's worker
+        # reports the data position with each step; None unless the worker is on the backup machine
+        self.positions: Positions | None = None
         if asked.memory in (mirrors.MIRROR, mirrors.HOST, mirrors.REDUCER):
             others = [worker for worker in range(context.job.workers) if worker not in self._members]
             link = line.link if self._is_lead and not asked.crew else None
@@ -121,13 +124,12 @@ class ProxyExchange(ProxyGradients):
             leave(self.local.memory, self._context)
 
     def _lacks_load(self, told: mirrors.Follow | None) -> bool:
-        """True if step ``told`` began with a loaded checkpoint that the worker's copy of the parameters lacks. That is
-        so if only other workers have loaded it."""
+        """True if step ``told`` began from a checkpoint that other workers have loaded, but this worker has not."""
         return told is not None and told.loads != self._loads
 
     @property
     def is_whole(self) -> bool | None:
-        """True while all workers in this worker's averages are alive. None if the worker takes part in no average."""
+        """True while all workers that average gradients with this worker are alive. None if it averages with none."""
         return None if self._host is None else self._host.is_one
 
     def leave(self) -> None:
@@ -161,7 +163,7 @@ class ProxyExchange(ProxyGradients):
                 self._send_all(with_state=comes)
             self._told = number
             return mirrors.Brought(number, loads, comes)
-        # The first worker of a host creates the shared copy in ``wrap_optimizer``. The other workers open it later.
+        # The host's lowest rank creates the shared copy when it wraps its optimizer; other workers open it later.
         comes = (self._told >= 0 or self._is_lead) and host.claim(number, loads)
         if comes:
             self._send_all()
@@ -183,10 +185,11 @@ class ProxyExchange(ProxyGradients):
 
     @contextmanager
     def loading(self) -> Iterator[None]:
-        """Context manager for a call that shares the parameters that the worker's script has loaded."""
+        """Context manager: provides the parameters that the worker's script has loaded, for the block to share them."""
         parameters, replica = self.local.parameters, self.local.replica
         given = [self._mail.take(f"value/{place}", one.dtype, one.shape) for place, one in enumerate(parameters)]
-        self._changed = ChangedRows(self.local.memory, self.local.spec)  # the script has changed any row
+        # starts the tracking anew: the load may have changed any embedding row
+        self._changed = ChangedRows(self.local.memory, self.local.spec)
         if replica.has_aliases:
             replica.received = given
         else:
@@ -199,8 +202,10 @@ class ProxyExchange(ProxyGradients):
             replica.received = None
 
     def take_edits(self, mask: bytes, *, at_end: bool = False) -> None:
-        """Sets the parameters in ``mask``, which the script itself has changed, to the received values. ``at_end``: at
-        the end of an epoch, not with the next step."""
+        """Applies the script's own changes of parameters, such as ``clamp_``.
+
+        ``mask``: 1 for each changed parameter. ``at_end``: the changes came at the end of an epoch, not with a step.
+        """
         if not mask:
             return
         entries = self._table.entries
@@ -213,7 +218,8 @@ class ProxyExchange(ProxyGradients):
         ]
         with self._context.lock:
             loads = self.local.memory.loads[0]
-        if loads != self._loads:  # another script has loaded parameters since, which this worker does not have yet
+        # drops the changes: another worker has loaded a checkpoint that this worker does not have yet
+        if loads != self._loads:
             return
         self.local.take_edits(mask, values, at_end=at_end)
 
@@ -222,16 +228,19 @@ class ProxyExchange(ProxyGradients):
 
     @property
     def numbers(self) -> list[dict[str, float]]:
-        """What the last step has set in ``param_groups``, such as Prodigy's ``d``. See ``WrappedOptimizer``."""
+        """The scalars that the last step has computed for the script's ``param_groups``, such as Prodigy's ``d``."""
         local = self.local
         places = together.kept_with(local.spec.state) if local.spec.together and local.in_rounds is not None else ()
         states = [local.memory.state.view(place) for place in places]
         return [{name: value for name, value in one.items() if isinstance(value, int | float)} for one in states]
 
-    # --- what is sent ---
+    # --- sending parameters to the worker ---
 
     def is_due(self, call: Call, *, has_waited: bool) -> bool:
-        """True if the answer to this call must bring the worker new parameters. ``has_waited``: as in ``Passes``."""
+        """True if the answer to this call must include new parameters.
+
+        ``has_waited``: the worker has waited for the other workers at the end of its epoch.
+        """
         is_newer = self.local.meeting.version != self._told or self.is_coded or self.local.has_taken_edits
         is_for_this = getattr(call, "exchange", None) == self.index
         if call.is_to(Calls.step_optimizer):
@@ -241,7 +250,7 @@ class ProxyExchange(ProxyGradients):
         if call.is_to(Calls.wrap_optimizer):
             return self._told < 0
         if call.is_to(Calls.meet) and not getattr(call, "settings", None):
-            return False  # only sends notes: the script may be between forward and backward
+            return False  # this call only delivers queued reports, and the script may be between forward and backward
         if not self._is_sync and (call.is_to(Calls.meet) or (call.is_to(Calls.more, Calls.end_loop) and has_waited)):
             return True  # without synchronous steps, the step number does not tell whether parameters differ
         if self.local.spec.parts and call.is_to(Calls.barrier):
@@ -264,7 +273,7 @@ class ProxyExchange(ProxyGradients):
         if self._told == told.number - 1 and not self._lacks_load(told):
             self._told = told.number
             position = None if self.positions is None else self.positions.after(told.number)
-            with suppress(LinkEnded):  # sending the next answer raises the error
+            with suppress(LinkEnded):  # ignored here: sending the next answer raises the same error
                 self._link.send(mirrors.Close(self.index, told, position))
 
     def has_sent(self, size_bytes: int) -> None:
@@ -354,7 +363,7 @@ def check_crew(asked: SharedOptimizer, rank: int, workers: int) -> None:
 def fetch_initial_values(
     line: ProxyConnection, values: Sequence[torch.Tensor], optimizer: optim.Optimizer | None = None
 ) -> None:
-    """Copies the initial values of new shared memory from the worker to ``values``, and to ``optimizer``'s state."""
+    """Requests the worker's initial values, and copies them into the tensors ``values`` and ``optimizer``'s state."""
     told = line.ask_worker(remote_messages.Fill()).kept
     for place, value in enumerate(values):
         line.mail.take_into(f"value/{place}", value)

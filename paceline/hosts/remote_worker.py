@@ -17,7 +17,7 @@ from paceline.protocol.hosts import remote_messages
 
 
 class RemoteWorker:
-    """``worker``: what the script uses."""
+    """Reports the output, signals, errors and end of a remote worker's process to its proxy."""
 
     def __init__(self, seat: RemoteSeat) -> None:
         self.worker, self._seat, self._line = Worker(seat), seat, seat.line
@@ -30,7 +30,10 @@ class RemoteWorker:
         return self._line.is_over
 
     def stand_by(self, hand: socket.socket) -> None:
-        """Makes this worker save the run's last step if its hand asks for that. Call it before the script runs."""
+        """Makes this worker save a checkpoint of the last step if the coordinator's machine is lost.
+
+        ``hand``: the socket on which this machine's agent process requests that. Call this before the script runs.
+        """
         self._seat.last_step = LastStep(self._seat, hand)
 
     def printed(self, data: bytes) -> None:

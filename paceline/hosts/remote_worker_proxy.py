@@ -1,5 +1,4 @@
-"""Runs the proxy of a remote worker: answers its calls with a ``LocalSeat`` in the coordinator's
-shared memory.
+"""Runs the proxy of a remote worker, which executes the worker's calls on the coordinator's shared memory.
 
     remote worker --Ask--> link --> Proxy --> LocalSeat, Passes, Exchange, ...
                   <-- Answer -- link <--'
@@ -48,9 +47,10 @@ from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.calls import Calls, RemoteProcessId
 
-_SOON_S = 3.0  # a worker that is back earlier is not waited for in words
+_SOON_S = 3.0  # the user is told of a lost worker only if it has not reconnected within this time
 
-Give: TypeAlias = Callable[[RemoteProcessId], socket | None]  # the type of ``adopted_worker.hand_over``
+# sends the run's file descriptors to a worker on this host, and returns the socket to it
+Give: TypeAlias = Callable[[RemoteProcessId], socket | None]
 
 
 def stand_for_worker(forked: ForkArguments) -> None:
@@ -78,9 +78,11 @@ def run_proxy(
     made: Callable[[LocalSeat], None],
     give: Give = lambda asked: None,
 ) -> None:
-    """Answers the calls of worker ``context.rank`` until its script has ended. ``made``: called with the
-    ``LocalSeat`` that answers the calls. ``give``: sends the run's file descriptors to a worker on this host. Raises
-    WorkersLost, HostError, Aborted."""
+    """Answers the calls of worker ``context.rank`` until its script has ended.
+
+    ``made``: a callback that gets the object that executes the calls. ``give``: sends the run's file descriptors to a
+    worker on this host. Raises WorkersLost, HostError, Aborted.
+    """
     mail, rank = Mail(), context.rank
     with listening(context, door, door.ports[rank], key, remote_messages.Any_, mail.sink, mail.place):
         tell_starter(report, str(rank), WAITS)

@@ -16,7 +16,7 @@ from paceline.layouts.forked_copy import CopyFailed, RunInCopy, aside
 from paceline.layouts.propose_layers import Chain
 from paceline.memory.machine_limits import available_bytes
 
-_COPIES = 8  # the comparison needs 8 times the parameters' memory: float64 values and gradients in two processes
+_COPIES = 8  # the trial run needs 8 times the parameters' memory: float64 values and gradients, in two processes
 
 
 def choose(
@@ -27,13 +27,14 @@ def choose(
     aside: RunInCopy = aside,
     before: Chain | None = None,
 ) -> Chain:
-    """Returns the layers to spread over processes. Runs a batch in forked copies of this process, to check that the
-    model then computes the same as in one process. Raises ConfigError, or CopyFailed if the model fails in a copy.
+    """Returns the layers to spread over pipeline stages. Runs a trial batch in forked copies of this process, to check
+    that the pipelined model computes the same as the original. Raises ConfigError, or CopyFailed if the model fails in
+    a trial.
 
-    ``propose``: returns layers that contain no module of the given classes. ``observe``: runs the batch with these
-    layers spread over processes, or in one process if None; the second argument is True for float64. ``aside``: runs
-    a function so that its changes to the model and to random generators do not last. ``before``: the layers that an
-    earlier batch has led to. They are returned if they still compute the same.
+    ``propose``: returns candidate layers that contain no module of the given classes. ``observe``: runs the batch with
+    the given layers pipelined, or unpipelined if None; its second argument is True for float64. ``aside``: runs a
+    function and discards its changes to the model and the RNGs. ``before``: the layers chosen for an earlier batch,
+    which are kept if they still pass the check.
     """
     staying = set[type]()
 
@@ -47,7 +48,7 @@ def choose(
     if _COPIES * sum(here) > available_bytes():
         if before is not None:
             return before
-        what = "for want of memory it was not tried whether the layers compute the same over several processes"
+        what = "there is too little memory to check that the layers compute the same in several processes"
         tell(warning(what))
         return aside(partial(propose, staying))
     exact, tolerance = True, 1e-7
@@ -75,7 +76,8 @@ def refusal(model: nn.Module, why: str) -> ConfigError:
 
 
 def _owners(model: nn.Module, found: Sequence[str]) -> set[type]:
-    """Returns the classes of the modules that contain these values. ``found``: the values' names in ``SeenBatch``."""
+    """Returns the class of the innermost submodule that holds each value. ``found``: the values' paths, such as "the
+    model.encoder.cache"."""
     names = [name for name, _ in model.named_modules() if name]
     owners = [[name for name in names if f"{value}.".startswith(f"the model.{name}.")] for value in found]
     return {type(model.get_submodule(max(its, key=len))) for its in owners if its}
@@ -85,20 +87,20 @@ def cut(work: Sequence[int], stages: int, sizes: Sequence[int] = (), room: Seque
     """Divides consecutive layers among ``stages`` processes or devices. Returns the bounds: stage k has the layers
     ``[bounds[k], bounds[k + 1])``, at least one.
 
-    Gives the busiest stage as little work as possible, since all stages wait for it. ``sizes``: bytes that each layer
-    needs; ``room``: free bytes of each stage. If the layers do not fit, exceeds no stage's room more than necessary.
+    Minimizes the ``work`` of the busiest stage, since all stages wait for it. ``sizes``: bytes that each layer needs;
+    ``room``: free bytes of each stage. If the layers do not fit, minimizes the largest memory overflow of a stage.
     """
     before, bytes_before = [0, *accumulate(work)], [0, *accumulate(sizes or [0] * len(work))]
     room = room or [0] * stages
 
     def one(first: int, stop: int, stage: int) -> tuple[float, int]:
-        """Returns how many bytes are missing if ``stage`` has these layers, and their work."""
+        """Returns (bytes by which ``stage`` would overflow, its work) if it had the layers ``[first, stop)``."""
         return max(bytes_before[stop] - bytes_before[first] - room[stage], 0), before[stop] - before[first]
 
     @cache
     def best(first: int, stage: int) -> tuple[float, int, tuple[int, ...]]:
-        """Divides the layers from ``first`` on among ``stage`` and those after it. Returns the most missing bytes of a
-        stage, the work of the busiest one, and for each stage the index after its last layer."""
+        """Finds the best split of the layers from index ``first`` on, over ``stage`` and the later stages. Returns the
+        largest memory overflow in bytes, the work of the busiest stage, and each stage's end index (exclusive)."""
         if stage == stages - 1:
             return *one(first, len(work), stage), (len(work),)
         choices = []

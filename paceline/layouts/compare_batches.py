@@ -14,7 +14,7 @@ from mmap import mmap
 from typing import Any
 
 import numpy as np
-import numpy.random  # imported before any fork, so that all forked processes have the same seed
+import numpy.random  # imported before any fork, so that all forked processes inherit the same numpy seed
 import torch
 from torch import Tensor, nn
 from torch.utils import _pytree as pytree
@@ -25,7 +25,7 @@ from paceline.layouts.reachable import PLAIN, reached
 
 SeenBatch = dict[
     str, str | list[float]
-]  # name of a value -> text that must be equal, or floats that may differ by rounding
+]  # name of an observed value -> text that must match exactly, or floats that may differ by rounding
 
 LEFT = "a tensor with a gradient in "  # prefix for the names of tensors with a ``grad_fn`` after the forward pass
 _SUMS = 16
@@ -33,7 +33,7 @@ _SLOTS = 64
 
 
 class _Steady(SteadyRandom):
-    """Counts how many random values this process and its children draw."""
+    """Replaces torch's random values by constants, and counts how many this process and its forked children draw."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -48,9 +48,12 @@ class _Steady(SteadyRandom):
 
 
 def observe(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], *, exact: bool) -> SeenBatch:
-    """Runs the model forward and backward, in a process that ends soon. ``exact``: in float64. Returns all outputs and
-    gradients, and all other values that the model's code may have changed."""
-    model.train()  # the model may be in eval mode if stages are on other hosts
+    """Runs the model forward and backward on one batch. Returns fingerprints of all outputs and gradients, and of all
+    other values that the model's code may have changed. ``exact``: computes in float64.
+
+    Changes the model, so call it only in a forked copy of the process, or where the changes are undone.
+    """
+    model.train()  # with stages on other hosts, the first batch may be an evaluation batch
     for tensor in {id(t): t for t in (*model.parameters(), *model.buffers())}.values():
         if isinstance(tensor, nn.Parameter):
             tensor.grad = None
@@ -89,8 +92,8 @@ def differing(one: SeenBatch, other: SeenBatch, tolerance: float) -> list[str]:
     sizes = [
         _norm(value) for name, value in one.items() if name.startswith("the gradient of") and isinstance(value, list)
     ]
-    # Gradients near zero, such as that of a bias before a batch norm, are only rounding errors. So compares small
-    # gradients relative to the largest one.
+    # A gradient near zero, such as that of a bias before a batch norm, is only rounding noise. So the tolerance for
+    # small gradients is relative to the largest gradient.
     least = 1e-3 * max(sizes, default=0.0) + 1e-9
 
     def differ(a: Any, b: Any) -> bool:
@@ -117,7 +120,8 @@ def _noise(count: int, seed: int) -> Tensor:
 
 
 def _told(name: str, tensor: Tensor) -> SeenBatch:
-    """Returns the tensor's shape, and 16 randomly weighted sums of its values, to notice any difference in values."""
+    """Returns a fingerprint of the tensor for comparing two runs: its shape, and 16 randomly weighted sums of its
+    values."""
     values = (tensor.detach().to_dense() if tensor.layout != torch.strided else tensor.detach()).cpu().flatten()
     values = (torch.view_as_real(values).flatten() if values.is_complex() else values).double()
     finite = values.isfinite()

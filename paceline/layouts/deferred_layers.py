@@ -1,4 +1,5 @@
-"""Runs a model whose layers are computed later, several at a time. Until then, placeholders stand for their outputs."""
+"""Runs a model's ``forward`` with its pipelined layers deferred: each such layer only records its call and returns a
+placeholder tensor. The recorded layers are computed together when a real output is needed."""
 
 from __future__ import annotations
 
@@ -16,13 +17,14 @@ from torch.utils import _pytree as pytree
 from paceline.layouts.layers import Layer, LayerCall, around_checkpoint, is_learning
 from paceline.params.packing import pack
 
-# Computes the called layers (number -> call). The tensors are the first layer's input, then those passed to any layer.
+# A function that computes deferred layers. Its arguments: layer index -> recorded call; and the first layer's input,
+# followed by all other tensors that the model passed to these layers.
 ComputeLayers = Callable[[dict[int, LayerCall], list[Tensor]], Tensor]
 
 
 class LayerCannotMove(Exception):
-    """Raised if layer ``number`` cannot be computed in another process. ``why``: the reason; "" if the model uses the
-    layer's output for more than the next layer."""
+    """Raised if layer ``number`` cannot be computed in another process. ``why`` is the reason. It is "" if the model
+    also uses the layer's output outside the next layer."""
 
     def __init__(self, number: int, why: str = "") -> None:
         super().__init__(number, why)
@@ -30,13 +32,14 @@ class LayerCannotMove(Exception):
 
 
 class NotYet(Tensor):
-    """A placeholder for the output of a layer that is computed later: at the latest when the model reads it.
+    """A placeholder tensor for the output of a deferred layer. The real output is computed, at the latest, when the
+    model uses the placeholder in an operation.
 
-    Has the ``device`` of the layer's input, as models move masks there between two layers.
+    Reports the ``device`` of the layer's input, because models move masks to that device between two layers.
     """
 
     row: _Row
-    number: int  # of the layer
+    number: int  # index of the layer whose output this placeholder stands for
     read: Callable[[], Tensor]
 
     @staticmethod
@@ -53,7 +56,8 @@ class NotYet(Tensor):
         return func(*args, **kwargs)
 
 
-# What models may ask a placeholder without reading it. checkpoint() asks its arguments, too.
+# Tensor properties that a placeholder answers without computing the real output. Models query them between layers, and
+# ``checkpoint()`` queries them on its arguments.
 _ANSWERS: dict[Any, Callable[[NotYet], Any]] = {
     Tensor.device.__get__: lambda its: its.row.given[0].device,
     Tensor.get_device: lambda its: its.row.given[0].get_device(),
@@ -62,14 +66,15 @@ _ANSWERS: dict[Any, Callable[[NotYet], Any]] = {
 
 
 def read_in_functions() -> None:
-    """Makes each ``torch.autograd.Function`` read the placeholders among its arguments, from now on. It would take them
-    for empty tensors, as it does not call ``__torch_function__``."""
+    """Patches ``torch.autograd.Function.apply`` for the whole process, so that it replaces placeholder arguments by the
+    real layer outputs. Custom functions bypass ``__torch_function__``, and would otherwise see empty tensors."""
     if torch.autograd.Function.apply.__module__ != __name__:
         torch.autograd.Function.apply = _apply_of(vars(torch.autograd.Function)["apply"])  # type: ignore[method-assign]
 
 
 def _apply_of(usual: Any) -> Any:
-    """``usual``: a classmethod, in C from torch 2.14 on."""
+    """Returns a wrapper of ``torch.autograd.Function.apply`` that first replaces placeholder arguments by real tensors.
+    ``usual``: the original classmethod, which is written in C from torch 2.14 on."""
 
     def apply(cls: type, *args: Any, **kwargs: Any) -> Any:
         if any(isinstance(arg, NotYet) for arg in args):
@@ -91,38 +96,40 @@ def input_of(args: Sequence[Any]) -> Tensor | None:
 def run_without(
     layers: Sequence[Layer], run: Callable[[], Any], compute: ComputeLayers, again: ComputeLayers | None = None
 ) -> Any:
-    """Runs a model whose ``layers`` only record their calls. Calls ``compute`` when the model has called the last
-    layer, or when it reads an output before. Any other call of a layer is made at once.
+    """Calls ``run``, a model's forward pass, while ``layers`` only record their calls and return placeholders.
+    ``compute`` computes the recorded layers when the model calls the last layer, or uses a placeholder's value earlier.
+    A layer call that does not fit the expected sequence runs immediately.
 
-    ``again``: computes layers whose outputs were not kept, as the model seemed to need only the last one. None: raises
-    LayerCannotMove unless the model calls the layers one after the other, and uses each output for the next layer only.
+    ``again`` recomputes intermediate outputs that ``compute`` did not keep, if the model turns out to need them. If
+    ``again`` is None, raises LayerCannotMove unless the model calls the layers in order and passes each output only to
+    the next layer.
     """
     with _Deferring(layers, compute, again) as deferring:
         output = outputs_of(run())
         for placeholder in deferring.placeholders:
-            if (kept := placeholder()) is not None:  # the script may read it later, when parameters have changed
+            if (kept := placeholder()) is not None:  # computes surviving placeholders now, before the parameters change
                 kept.read()
     return output
 
 
 class _Row:
-    """Layers that the model has called one after the other, each with the output of the one before."""
+    """A sequence of deferred layer calls, in which each layer takes the output of the previous one."""
 
     def __init__(self, x: Tensor) -> None:
-        self.calls: dict[int, LayerCall] = {}  # the layer's number -> its call
+        self.calls: dict[int, LayerCall] = {}  # layer index -> its recorded call
         self.given: list[Tensor] = [x]  # the first layer's input, then all other tensors that these layers got
-        self.counts: dict[int, int] = {}  # the layer's number -> how many of these it and the layers before it got
+        self.counts: dict[int, int] = {}  # layer index -> length of ``given`` after that layer's call was recorded
         self.outputs: dict[int, Tensor] = {}
-        self.modes = _modes(x)  # of all these calls
+        self.modes = _modes(x)  # the autograd and autocast state, which is the same for all calls of the sequence
 
 
 class _Deferring:
-    """Replaces the ``forward`` of all layers within a ``with`` block."""
+    """Context manager that replaces each layer's ``forward`` by a function that records the call for later."""
 
     def __init__(self, layers: Sequence[Layer], compute: ComputeLayers, again: ComputeLayers | None) -> None:
         self._layers, self._compute, self._again = layers, compute, again
         self._modules = list(dict.fromkeys(layer.module for layer in layers))
-        self._row: _Row | None = None  # the layers that wait for more
+        self._row: _Row | None = None  # the recorded calls that are not computed yet; the next layer may extend them
         self._is_done = False
         self.placeholders: list[weakref.ref[NotYet]] = []
 
@@ -155,10 +162,11 @@ class _Deferring:
             return usual(*args, **kwargs)
         home = next((parameter.device for parameter in module.parameters()), x.device if x is not None else None)
         args, kwargs = pytree.tree_map_only(Tensor, lambda tensor: tensor.to(home), outputs_of((args, kwargs)))
-        return self._call(module, usual, *args, **kwargs)  # which may begin a new row
+        return self._call(module, usual, *args, **kwargs)  # retries with real tensors, which may be deferred again
 
     def _number(self, module: nn.Module, x: Tensor) -> int | None:
-        """Returns the number of the layer that this call is, or None if it must be computed at once."""
+        """Returns the index of the pipelined layer that this call of ``module`` corresponds to, or None if the call
+        cannot be deferred."""
         first = 0
         if self._row is not None:
             first = max(self._row.calls) + 1
@@ -171,7 +179,9 @@ class _Deferring:
         return next((n for n in range(first, last) if self._layers[n].module is module), None)
 
     def _noted(self, number: int, row: _Row, x: Tensor, arguments: Any) -> LayerCall | None:
-        """Returns the call in plain values, or None if the model calls this layer in another way than before."""
+        """Records a layer call in a serializable form. Returns None if the layer's arguments, hooks or parameters have
+        changed since the layers were chosen. Raises LayerCannotMove if the call cannot be deferred and there is no
+        fallback."""
         usual, count = self._layers[number].call, len(row.given)
         if not self._layers[number].is_as_before():
             if self._again is None:
@@ -194,7 +204,8 @@ class _Deferring:
         return self._output(row, number)
 
     def _output(self, row: _Row, number: int) -> Tensor:
-        """Computes the layers up to this one, unless its output is there."""
+        """Returns the real output of layer ``number``. Computes the deferred layers up to it, unless the output is
+        cached."""
         if number not in row.outputs:
             if row is self._row:
                 self._row, self._is_done = None, self._again is None
@@ -219,7 +230,7 @@ def _modes(x: Tensor) -> tuple[bool, bool, torch.dtype]:
 
 @contextmanager
 def _restored(row: _Row) -> Iterator[None]:
-    """Restores the modes of autograd and autocast with which the model has called these layers."""
+    """Restores the autograd and autocast state under which the model called the deferred layers in ``row``."""
     x = row.given[0]
     learns, is_cast, dtype = row.modes
     cast = nullcontext() if row.modes[1:] == _modes(x)[1:] else torch.autocast(x.device.type, dtype, is_cast)
@@ -228,8 +239,9 @@ def _restored(row: _Row) -> Iterator[None]:
 
 
 def _mark(given: list[Tensor], x: Tensor, leaf: Any) -> Any:
-    """Encodes an argument of a layer: tensors, dtypes, devices and complex numbers become bytes. Adds tensors to
-    ``given``. Raises TypeError."""
+    """Encodes one argument of a layer call so that it can be sent to another process. Dtypes, devices and complex
+    numbers become bytes. A tensor is added to ``given`` and encoded as its index there. Raises TypeError for
+    unsupported types."""
     match leaf:
         case None | bool() | int() | float() | str():
             return leaf

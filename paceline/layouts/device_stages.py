@@ -3,10 +3,10 @@
     cuda:0:   embedding | h.0 h.1 on part 1, 2, 3, 4 ............ | norm, head, loss on the whole batch
     cuda:1:                       h.2 h.3 on part 1, 2, 3, 4
 
-One thread starts the computation of all devices, as CUDA computes asynchronously: while ``cuda:1`` computes a
-micro-batch, ``cuda:0`` computes the next one (GPipe, Huang et al. 2019). Autograd carries the gradients back, with a
-thread for each device. A copy between two GPUs makes each wait for what was started on the other. So no output goes
-back to ``cuda:0`` before all micro-batches have been started there.
+One thread launches the kernels of all devices, as CUDA computes asynchronously: while ``cuda:1`` computes a
+micro-batch ("part" above), ``cuda:0`` computes the next one (GPipe, Huang et al. 2019). Autograd runs the backward pass
+with a thread for each device. A copy between two GPUs waits for the work already queued on both. So no output is copied
+back to ``cuda:0`` before all micro-batches have been queued there.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ from paceline.layouts.stage_passes import micro_batches
 from paceline.memory.board import ReportWaiting
 
 T = TypeVar("T")
-_STATES = 4  # bytes that training needs for each byte of a parameter: gradient and AdamW's two averages, too
+_STATES = 4  # training memory per parameter byte: the value, its gradient and AdamW's two moments
 
 
 def devices_for(model: nn.Module, stages: int) -> list[torch.device]:
-    """Returns the devices for ``stages`` shares of the model's layers, the model's own device first. Empty if forked
-    processes can compute the shares, as the model is on the CPU. Raises ConfigError."""
+    """Returns one device for each of the ``stages`` pipeline stages, the model's own device first. Returns an empty
+    list if the model is on the CPU, where forked processes serve as stages. Raises ConfigError."""
     kinds = {parameter.device for parameter in model.parameters()}
     if not is_on_devices(kinds):
         if torch.backends.cuda.is_built() and count_gpus():
@@ -66,14 +66,14 @@ def devices_for(model: nn.Module, stages: int) -> list[torch.device]:
 
 
 def _devices_from(first: torch.device) -> list[torch.device]:
-    """Returns all devices of this kind that the process sees."""
+    """Returns all visible devices of the same type as ``first``, beginning with ``first``."""
     count = torch.get_device_module(first).device_count()
     return [torch.device(first.type, (first.index + place) % count) for place in range(count)]
 
 
 class DeviceStages(SpreadModel):
-    """Computes the batches of ``model`` on several ``devices``, from its first training batch on. The model must be on
-    the first one.
+    """Runs ``model`` as a pipeline over several ``devices``, from its first training batch on. The model must start on
+    ``devices[0]``.
 
     ``moved``: called when parameters have been moved to other devices.
     """
@@ -107,13 +107,14 @@ class DeviceStages(SpreadModel):
                 vars(self).update(before)
 
         def proposed(staying: Collection[type]) -> Chain:
-            own, named = pytree.tree_map_only(Tensor, torch.clone, (args, kwargs))  # which the model may write to
+            own, named = pytree.tree_map_only(Tensor, torch.clone, (args, kwargs))  # the model may mutate its inputs
             return propose(model, own, named, staying, stages=self._stages, apart=True)
 
         whole = replace(aside(partial(proposed, ())), by_sample=None)
 
         def seen(chain: Chain | None, exact: bool) -> SeenBatch:
-            """Also computes a batch in one piece on all devices, since one of them may be too small."""
+            """Runs the trial batch. The reference run (``chain`` is None) also uses all devices, because the model may
+            not fit on one, but it does not split the batch."""
             self.was_tried, self._waiting, self._tell = True, nullcontext, refuse
             self.use(model, chain or whole)
             return observe(model, args, kwargs, exact=exact)
@@ -123,7 +124,7 @@ class DeviceStages(SpreadModel):
     def use(self, model: nn.Module, chain: Chain) -> None:
         super().use(model, chain)
         weights = [_bytes(layer.module) for layer in self._layers]
-        rest = _bytes(model) - sum(weights)  # of the layers that stay on the first device
+        rest = _bytes(model) - sum(weights)  # parameter bytes outside the pipelined layers, kept on the first device
         room = [_free_bytes(device) for device in self._devices]
         room[0] += sum(weights) - (_STATES - 1) * rest
         sizes = [_STATES * own + kept for own, kept in zip(weights, chain.activations, strict=True)]
@@ -140,12 +141,12 @@ class DeviceStages(SpreadModel):
                     instead(layer.module, partial(_call_on, device, self._devices[0]))
 
     def _placed(self) -> Iterable[tuple[Sequence[Layer], torch.device]]:
-        """Returns the layers of each device."""
+        """Returns (layers, device) for each pipeline stage."""
         shares = (self._layers[start:stop] for start, stop in pairwise(self._bounds))
         return zip(shares, self._devices, strict=True)
 
     def _place(self) -> None:
-        """Moves the layers' parameters and buffers to their devices, unless they are there."""
+        """Moves each layer's parameters, gradients and buffers to its stage's device, unless they are already there."""
         has_moved = False
         for layers, device in self._placed():
             for tensor in (t for layer in layers for t in (*layer.module.parameters(), *layer.module.buffers())):
@@ -154,7 +155,7 @@ class DeviceStages(SpreadModel):
                     tensor.data = tensor.data.to(device)
                     tensor.grad = None if gradient is None else gradient.to(device)
         if has_moved:
-            torch.clear_autocast_cache()  # which may have copies of the tensors on other devices
+            torch.clear_autocast_cache()  # the cache may hold casts of the parameters on their old devices
 
     def again(self, calls: Mapping[int, LayerCall], given: Sequence[Tensor]) -> Tensor:
         return self.compute(calls, given)
@@ -185,9 +186,10 @@ def _call_on(
     kwargs: dict[str, Any],
     usual: Callable[[], Any],
 ) -> Any:
-    """Calls a layer on ``device`` for code whose tensors are on ``home``."""
+    """Calls a layer that lives on ``device`` from code whose tensors are on the device ``home``. Moves the arguments to
+    ``device``, and the output back."""
     if any(isinstance(leaf, NotYet) for leaf in pytree.tree_leaves((args, kwargs))):
-        output = usual()  # which usually only notes the call
+        output = usual()  # with a placeholder argument, the layer normally only records the call
         return pytree.tree_map(lambda leaf: leaf.to(home) if type(leaf) is Tensor else leaf, output)
     args, kwargs = pytree.tree_map_only(Tensor, lambda tensor: tensor.to(device), (args, kwargs))
     with _current(device):
@@ -196,7 +198,8 @@ def _call_on(
 
 
 def _current(device: torch.device) -> AbstractContextManager[Any]:
-    """Makes this the current device, on which Triton and flash-attn start their kernels wherever the tensors are."""
+    """Returns a context that makes ``device`` the current device. Triton and flash-attn launch their kernels on the
+    current device, not on the device of their tensors."""
     return nullcontext() if device.type == "cpu" else torch.get_device_module(device).device(device)
 
 

@@ -1,5 +1,5 @@
-"""Runs a function in a forked copy of this process. What the script's code changes there (attributes, buffers, random
-numbers) does not change here."""
+"""Runs a function in a forked copy of this process, so that its side effects on attributes, buffers and RNG states do
+not reach this process."""
 
 from __future__ import annotations
 
@@ -24,14 +24,15 @@ from paceline.memory.channel import Closed
 from paceline.memory.system_calls import pidfd_open
 
 _PROC = Path("/proc")
-_LIBGOMP = re.compile(r"/.*/libgomp[-.].*so[.\d]*$", re.MULTILINE)  # in /proc/self/maps
+_LIBGOMP = re.compile(r"/.*/libgomp[-.].*so[.\d]*$", re.MULTILINE)  # finds libgomp's path in /proc/self/maps
 IDLE_S, LIMIT_S = 10.0, 600.0
 
 T = TypeVar("T")
 
 
 class RunInCopy(Protocol):
-    """Runs a function so that its changes to a model do not last. Raises CopyFailed, or the ConfigError of ``work``."""
+    """Runs ``work`` and returns its result, but discards its changes to the model. Raises CopyFailed, or the
+    ConfigError that ``work`` raised."""
 
     def __call__(self, work: Callable[[], T]) -> T: ...
 
@@ -41,10 +42,11 @@ class CopyFailed(Exception):
 
 
 def aside(work: Callable[[], T], idle_s: float = IDLE_S) -> T:
-    """Runs ``work`` in a forked process, and returns its result. Raises CopyFailed, or the ConfigError of ``work``.
+    """Runs ``work`` in a forked process, and returns its result. Raises CopyFailed, or the ConfigError that ``work``
+    raised.
 
-    The forked process has no other threads. If ``work`` waits for a thread, it makes no progress, and is killed after
-    ``idle_s``.
+    Other threads do not survive the fork, so ``work`` hangs if it waits for one. The forked process is killed after
+    ``idle_s`` seconds without progress.
     """
     receiver, sender = Pipe(duplex=False)
 
@@ -57,7 +59,7 @@ def aside(work: Callable[[], T], idle_s: float = IDLE_S) -> T:
             sender.send((work(), None))
         except ConfigError as error:
             sender.send((None, error))
-        except BaseException as error:  # noqa: BLE001  of the script
+        except BaseException as error:  # noqa: BLE001  the user's script may raise anything
             sender.send((None, CopyFailed(traceback.format_exception_only(error)[-1].strip())))
 
     pid = fork(answer)
@@ -71,7 +73,7 @@ def aside(work: Callable[[], T], idle_s: float = IDLE_S) -> T:
             before = now
         result, error = receiver.recv()
     except EOFError:
-        raise CopyFailed("it was killed, probably for want of memory") from None
+        raise CopyFailed("it was killed, probably because memory ran out") from None
     finally:
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
@@ -98,16 +100,16 @@ def fork(work: Callable[[], object]) -> int:
         work()
     except Closed:
         pass
-    except BaseException:  # noqa: BLE001  the outermost line
+    except BaseException:  # noqa: BLE001  top-level handler of the forked process
         traceback.print_exc()
     finally:
         os._exit(1)
 
 
 def threads_after_fork() -> int:
-    """Ends the threads of libgomp, GNU's OpenMP, and returns how many threads torch may use in a process that is forked
-    now. These threads do not survive a fork: a forked process that needs them would wait forever. LLVM's OpenMP, which
-    conda's torch uses, starts new ones."""
+    """Prepares a fork: stops the thread pool of GNU OpenMP (libgomp), and returns how many threads torch may use in the
+    child. Returns 1 if the pool cannot be stopped, because the child would wait forever for the parent's threads.
+    LLVM's OpenMP, which conda's torch uses, restarts its threads by itself."""
     libraries = [ctypes.CDLL(path) for path in set(_LIBGOMP.findall((_PROC / "self/maps").read_text()))]
     ended = [hasattr(one, "omp_pause_resource_all") and one.omp_pause_resource_all(2) == 0 for one in libraries]
     return torch.get_num_threads() if all(ended) else 1

@@ -1,5 +1,5 @@
-"""A stage: a process that computes some layers of a worker's model, forward and backward. The stage is forked from the
-worker, shares the parameters' memory with the worker, and ends with the worker."""
+"""A pipeline stage: a process that computes some layers of a worker's model, forward and backward. The stage is forked
+from the worker, shares the parameters' memory with the worker, and ends with the worker."""
 
 from __future__ import annotations
 
@@ -33,8 +33,9 @@ class Share:
 
 
 class Stage:
-    """Computes some layers of a worker's model. ``chain``: the layers of all stages. ``before``, ``after``: connections
-    to the neighbour processes. Activations go from ``before`` to ``after``, gradients go back."""
+    """A pipeline stage: computes some consecutive layers of a worker's model. ``chain``: the layers of all stages.
+    ``before``, ``after``: connections to the previous and the next process. Activations flow from ``before`` to
+    ``after``, and gradients flow back."""
 
     def __init__(
         self,
@@ -48,7 +49,7 @@ class Stage:
         self._before, self._after = before, after
         first = chain.index(share.layers[0])
         self._own_layers = slice(first, first + len(share.layers))
-        # (forward pass, micro-batch) -> input tensors and output of this stage's layers
+        # (ID of the forward pass, micro-batch index) -> this stage's inputs and output, kept for the backward pass
         self._computed: dict[tuple[int, int], tuple[list[Tensor], Tensor]] = {}
         self._versions: list[int] = []
 
@@ -57,7 +58,7 @@ class Stage:
         for parameter in self._share.parameters:
             without_hooks(parameter)
         while True:
-            self._hear(wait(self._lines())[0])  # only the first connection: ``_hear`` may also read from the others
+            self._hear(wait(self._lines())[0])  # handles one ready connection only: ``_hear`` may also drain the others
 
     def _lines(self) -> list[Any]:
         return [self._before, self._after]
@@ -69,7 +70,7 @@ class Stage:
         if not note.failure:
             try:
                 note, tensors = step(note, *tensors)
-            except Exception:  # noqa: BLE001  the worker raises it
+            except Exception:  # noqa: BLE001  the error is sent to the worker, which raises it
                 note, tensors = replace(note, failure=traceback.format_exc()[-10_000:]), []
         to.send(note, tensors)
 
@@ -102,7 +103,7 @@ class Stage:
         torch.clear_autocast_cache()  # the cache still has copies of the old parameters
         if note.autocast:
             torch.set_autocast_dtype("cpu", DTYPES[note.autocast])
-        if note.seed:  # torch.manual_seed also seeds all GPUs, which takes 0.2 ms
+        if note.seed:  # seeds only the CPU's RNG: torch.manual_seed also seeds all GPUs, which takes 0.2 ms
             torch.default_generator.manual_seed(note.seed + self._number)
         write_modes(self._chain, note.modes)
         for key in [key for key in self._computed if key[0] in note.dropped]:
@@ -116,7 +117,7 @@ class Stage:
                 parameter.grad = room.zero_() if anew else room
             note = replace(note, fresh=note.fresh[:first])
             self._versions = [room._version for room in gradients]
-        given, y = self._computed.pop((note.call, note.parts - 1 - note.part))  # backward: the last micro-batch first
+        given, y = self._computed.pop((note.call, note.parts - 1 - note.part))  # micro-batches return in reverse order
         if y.requires_grad:
             loss_with(y, gradient).backward()
         if note.part == note.parts - 1:

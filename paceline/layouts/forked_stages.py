@@ -29,9 +29,9 @@ _data: Any = torch.Tensor.data  # its ``__set__`` changes ``tensor.data`` even i
 
 
 class ForkedStages:
-    """The *stages*: forked processes that compute ``layers[bounds[1]:]``. The worker itself computes the layers before
-    these. The parameters and buffers are in shared memory, so each process sees the newest values.
-    """
+    """The pipeline stages on the worker's host: forked processes that compute ``layers[bounds[1]:]``. The worker itself
+    computes the earlier layers. The parameters and buffers are in shared memory, so each process sees the newest
+    values."""
 
     def __init__(self, layers: Sequence[Layer], bounds: Sequence[int]) -> None:
         self._layers, self._shares = layers, list[Share]()
@@ -50,11 +50,13 @@ class ForkedStages:
         return self.running.pids if self.running is not None else ()
 
     def stages_for_batch(self, *, anew: bool = False) -> tuple[RunningStages | None, str]:
-        """Returns the stages for the next batch. Starts them if there are none, if the script has changed a value that
-        they read, or if ``anew``. Also returns the name of that value, or "". Stages that were replaced end when no
-        batch needs them for its backward pass. Returns None if they would lose a gradient of that value.
+        """Returns (the stage processes for the next batch, the name of a changed value or "").
 
-        If the script has replaced tensors, copies them to shared memory.
+        Forks new processes if none run, if ``anew``, or if the script has changed a value that the layers read, such as
+        a global variable. The old processes end once no batch needs them for its backward pass. If the layers read an
+        outside tensor whose gradient would be lost in another process, returns (None, that tensor's name).
+
+        Also moves parameters and buffers whose storage the script has replaced back into shared memory.
         """
         with torch.no_grad():
             for tensor, home in zip(self._tensors, self._homes, strict=True):
@@ -73,7 +75,8 @@ class ForkedStages:
             self.running.close()
 
     def fresh(self) -> bytes:
-        """Returns 1 for each parameter of the stages: its next gradient replaces the old one."""
+        """Returns one flag byte for each parameter of the stages. All are 1, which tells the stages to overwrite their
+        gradient buffers instead of accumulating."""
         return bytes([1]) * sum(len(share.parameters) for share in self._shares)
 
     def gradients(self, got: bytes) -> dict[Tensor, Tensor]:
@@ -86,10 +89,10 @@ class ForkedStages:
         return found
 
     def _start(self) -> RunningStages:
-        lines = [TensorLine.pair() for _ in range(len(self._shares) + 1)]  # a ring of this process and its stages
+        lines = [TensorLine.pair() for _ in range(len(self._shares) + 1)]  # a ring: worker -> stages -> worker
         ends = lines[0][0], lines[-1][1]
-        # OpenMP's idle threads use their cores while a process waits. GOMP_SPINCOUNT=0 would prevent this, but then an
-        # MLP took 4 times as long on 2 threads as on 1.
+        # Idle OpenMP threads keep spinning on their cores while a stage waits. GOMP_SPINCOUNT=0 would prevent this, but
+        # is not set: with it, an MLP took 4 times as long on 2 threads as on 1.
         give_back()  # otherwise each stage would keep a copy of the memory that the worker has freed
         pids = [fork(partial(self._serve, number, lines)) for number in range(1, len(lines))]
         for line in (end for pair in lines for end in pair if end not in ends):
@@ -97,23 +100,22 @@ class ForkedStages:
         return RunningStages(pids, ends)
 
     def _serve(self, number: int, lines: Sequence[tuple[TensorLine, TensorLine]]) -> None:
-        self.running = None  # closes this process's copies of its connections
+        self.running = None  # closes this child's inherited connections to the previous set of stages
         own = before, after = lines[number - 1][1], lines[number][0]
         for line in (end for pair in lines for end in pair if end not in own):
             line.close()
         stage = Stage(number, self._shares[number - 1], self._layers, before, after)
         name_process(f"{Path('/proc/self/comm').read_text().strip()}.{number}")
         stage.forget_others()
-        torch.set_autocast_enabled("cpu", False)  # off until a batch turns it on
+        torch.set_autocast_enabled("cpu", False)  # each batch enables autocast again if it needs it
         with out_of_checkpoint():
             stage.serve()
 
 
 class RunningStages:
-    """Forked stages that run. Use a ``with`` block to pass a batch through all stages. The block gets the connections
-    to the first stage and from the last stage. If a stage dies, the worker kills itself, and is replaced like any other
-    lost worker.
-    """
+    """Handle to running stage processes. Use it in a ``with`` block to pass a batch through them; the block gets the
+    connections to the first stage and from the last stage. If a stage dies, the worker kills itself, and is replaced
+    like any other lost worker."""
 
     def __init__(self, pids: list[int], ends: tuple[TensorLine, TensorLine]) -> None:
         self.pids, self._ends, self._worker = pids, ends, os.getpid()
@@ -138,7 +140,7 @@ class RunningStages:
         self.pids.clear()
 
     def __del__(self) -> None:
-        if os.getpid() == self._worker:  # a forked copy of the worker leaves them alone
+        if os.getpid() == self._worker:  # only the worker may kill the stages, not a forked copy of it
             self.close()
 
 

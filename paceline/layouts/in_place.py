@@ -1,5 +1,5 @@
-"""Runs a function in this process, and restores the model and the random generators afterwards. ``forked_copy.py`` does
-this in a forked process, which cannot use a GPU."""
+"""Runs a function in this process, then restores the model and the RNG states. Replaces the forked trial run of
+``forked_copy.py`` for models on a GPU, which a forked process cannot use."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ T = TypeVar("T")
 
 
 def in_place(model: nn.Module, work: Callable[[], T]) -> T:
-    """Returns the result of ``work``. Raises CopyFailed, or the ConfigError of ``work``.
+    """Runs ``work``, undoes its changes to ``model`` and the RNGs, and returns its result. Raises CopyFailed, or the
+    ConfigError that ``work`` raised.
 
-    Restores tensors and gradients of the model, and all attributes, lists, dicts and sets that its code can reach. New
-    values of global variables last.
+    Restores the model's tensors and gradients, and all attributes, lists, dicts and sets that its code can reach.
+    Assignments to global variables are not undone.
     """
     numbers, dtype = random_states(), torch.get_default_dtype()
     tensors = {id(tensor): tensor for tensor in (*model.parameters(), *model.buffers())}.values()
@@ -41,7 +42,7 @@ def in_place(model: nn.Module, work: Callable[[], T]) -> T:
         return work()
     except ConfigError:
         raise
-    except Exception as error:  # noqa: BLE001  of the script
+    except Exception as error:  # noqa: BLE001  the user's script may raise anything
         failure = traceback.format_exception_only(error)[-1].strip()
     finally:
         for container, content in contents:
@@ -49,14 +50,14 @@ def in_place(model: nn.Module, work: Callable[[], T]) -> T:
                 container.clear()
                 (container.extend if isinstance(container, list | deque) else container.update)(content)
         for tensor, data, gradient, hooks in before:
-            tensor.grad = None  # which must be on the device of ``data``
+            tensor.grad = None  # cleared first, because a gradient must be on the same device as ``data``
             tensor.data, tensor.grad = data, gradient
             if hooks:
                 tensor._post_accumulate_grad_hooks = hooks
         torch.set_default_dtype(dtype)
-        torch.clear_autocast_cache()  # which may have copies of the tensors on other devices
+        torch.clear_autocast_cache()  # the cache may hold casts of the parameters on other devices
         load_random_states(numbers)
-    raise CopyFailed(failure)  # here, since an error that is still handled would keep the activations' memory
+    raise CopyFailed(failure)  # raised outside ``except``, where the original error would keep the activations alive
 
 
 def _flat(container: Any) -> Iterable[Any]:

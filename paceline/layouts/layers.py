@@ -28,12 +28,12 @@ class LayerCall(msgspec.Struct, frozen=True):
 
     name: str  # the layer's name in ``model.named_modules()``
     nones: int = -1  # number of Nones after the tensor in the returned tuple; -1 if the layer returns no tuple
-    arguments: Any = None  # args and kwargs; bytes stand for tensors, dtypes, devices and complex numbers
+    arguments: Any = None  # the encoded (args, kwargs); tensors, dtypes, devices and complex numbers become bytes
     reentrant: bool | None = None  # ``use_reentrant`` if the model calls the layer in checkpoint(), else None
 
 
 class Layer:
-    """A layer that can be called in any process, as ``call`` describes."""
+    """A module together with the recorded arguments of its call, so that any process can repeat the call."""
 
     def __init__(self, module: nn.Module, call: LayerCall) -> None:
         self.module, self.call = module, call
@@ -41,16 +41,17 @@ class Layer:
         self._leaves, self._tree = pytree.tree_flatten(unpack(call.arguments, {}))
 
     def is_as_before(self) -> bool:
-        """False if the layer has got hooks or, as within ``torch.func.functional_call``, other parameters."""
+        """True if the layer has no hooks and still has its original parameter objects. ``torch.func.functional_call``,
+        for example, swaps the parameters."""
         parameters = [*self.module.parameters()]
         is_same = len(parameters) == len(self._parameters) and all(map(operator.is_, parameters, self._parameters))
         return is_same and not any(map(has_hooks, self.module.modules()))
 
     def __call__(self, x: Tensor, others: Sequence[Tensor]) -> Tensor:
-        """``others``: tensors that the model passes to its layers in addition to ``x``, such as a mask."""
+        """Calls the layer on ``x``. ``others``: further tensors that the model passes to its layers, such as a mask."""
         tensors = [x, *others]
         args, kwargs = pytree.tree_unflatten([_read(leaf, tensors) for leaf in self._leaves], self._tree)
-        function: Any = partial(nn.Module.__call__, self.module, **kwargs)  # skips checkpoint() in subclasses' __call__
+        function: Any = partial(nn.Module.__call__, self.module, **kwargs)  # skips a subclass's own checkpoint() call
         if self.call.reentrant is not None and torch.is_grad_enabled():
             output = checkpoint(function, *args, use_reentrant=self.call.reentrant)
         else:
@@ -71,7 +72,7 @@ def compute(layers: Sequence[Layer], x: Tensor, others: Sequence[Tensor]) -> Ten
 
 
 def compute_again(layers: Sequence[Layer], x: Tensor, others: Sequence[Tensor]) -> Tensor:
-    """Computes layers without changing their buffers."""
+    """Recomputes the layers' output without updating their buffers, such as batch-norm statistics, a second time."""
     before = [(module._buffers, dict(module._buffers)) for module in modules_of(layers)]
     try:
         for buffers, tensors in before:
@@ -95,15 +96,16 @@ def _read(leaf: Any, tensors: Sequence[Tensor]) -> Any:
 
 
 class _Checkpoint:
-    """Replaces torch's class behind ``checkpoint(use_reentrant=True)``, which runs layers first without autograd, and
-    again in the backward pass. Uses ``use_reentrant=False``, which gives the same gradients."""
+    """Replaces torch's ``CheckpointFunction``, which implements ``checkpoint(use_reentrant=True)`` by running layers
+    without autograd and again in the backward pass. This class uses ``use_reentrant=False`` instead, which gives the
+    same gradients."""
 
     is_reentrant = False
-    is_learning = False  # True if autograd is on around a checkpoint() that has turned it off
+    is_learning = False  # True inside a reentrant checkpoint() if autograd was enabled outside it
 
     @classmethod
     def apply(cls, function: Callable[..., Any], preserve_rng_state: bool, *args: Any) -> Any:
-        # As in torch's class, parameters get no gradient if no argument needs a gradient.
+        # As with torch's reentrant checkpoint, parameters get no gradient if no argument needs a gradient.
         learns = any(isinstance(arg, Tensor) and arg.requires_grad for arg in args)
         before, cls.is_reentrant = (cls.is_reentrant, cls.is_learning), True
         cls.is_learning = is_learning()
@@ -115,7 +117,7 @@ class _Checkpoint:
 
 
 def is_learning() -> bool:
-    """True if autograd records operations, also if only a checkpoint() has turned it off."""
+    """True if autograd is enabled, or was enabled outside the reentrant checkpoint() that is running now."""
     return torch.is_grad_enabled() or _Checkpoint.is_learning
 
 
@@ -147,12 +149,14 @@ if not hasattr(torch._C._autograd, "_top_saved_tensors_default_hooks"):
 
 
 def allow_reentrant_checkpoints() -> None:
-    """Makes ``checkpoint(use_reentrant=True)`` work in all processes, from now on."""
+    """Patches ``checkpoint(use_reentrant=True)`` for the rest of this process, so that it works with pipelined
+    layers."""
     torch.utils.checkpoint.CheckpointFunction = _Checkpoint  # type: ignore[assignment,misc]
 
 
 def out_of_checkpoint() -> AbstractContextManager[Any]:
-    """Keeps the activations of a ``with`` block, even inside a checkpoint(), which would discard them."""
+    """Returns a context in which autograd saves activations normally, even inside a checkpoint(), which would discard
+    them."""
     return nullcontext() if around_checkpoint() is None else saved_tensors_hooks(lambda its: its, lambda its: its)
 
 
@@ -160,14 +164,15 @@ def out_of_checkpoint() -> AbstractContextManager[Any]:
 
 
 def loss_with(y: Tensor, gradient: Tensor) -> Tensor:
-    """Returns a loss whose gradient with respect to ``y`` is ``gradient``. ``y.backward(gradient)`` would import
-    torch's symbolic shapes: 0.5 s and 40 MB in each process."""
+    """Returns a loss whose gradient with respect to ``y`` is ``gradient``. Avoids ``y.backward(gradient)``, which
+    imports torch's symbolic shapes and so costs each process 0.5 s and 40 MB."""
     with torch.enable_grad():
         return (y * gradient.conj()).real.sum()
 
 
 def without_hooks(parameter: Any) -> None:
-    """Removes the script's gradient hooks from this parameter. The worker's main process calls them, once."""
+    """Removes the parameter's post-accumulate-grad hooks. These hooks must run only once, in the worker's own process,
+    not in pipeline stages or trial runs."""
     if parameter._post_accumulate_grad_hooks:
         parameter._post_accumulate_grad_hooks = OrderedDict()  # with None, torch would still call the removed hooks
 
@@ -179,8 +184,8 @@ Modes = dict[tuple[int, str], bool | int | float | str | None]  # (index of the 
 
 
 def read_modes(layers: Sequence[Layer]) -> Modes:
-    """Returns all modules' plain-valued attributes, such as ``training``, and each parameter's ``requires_grad`` under
-    a name that starts with a dot."""
+    """Returns the layers' settings that the script may change between batches: each module's scalar and string
+    attributes, such as ``training``, and each parameter's ``requires_grad`` (under the key ".<parameter name>")."""
     found: Modes = {}
     for number, module in enumerate(modules_of(layers)):
         found |= {(number, name): value for name, value in vars(module).items() if type(value) in _PLAIN}
@@ -218,5 +223,5 @@ def is_compiled(module: nn.Module) -> bool:
 
 
 def uncompiled() -> AbstractContextManager[Any]:
-    """Computes without torch's compiler in a ``with`` block, so that Python sees the call of each layer."""
+    """Returns a context that disables ``torch.compile``, so that Python sees the call of each layer."""
     return torch.compiler.set_stance("force_eager") if lazy_dynamo.is_imported() else nullcontext()

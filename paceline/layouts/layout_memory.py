@@ -26,18 +26,21 @@ class Need(msgspec.Struct, frozen=True):
 
 
 def total_bytes(needs: Sequence[Need], workers: int) -> int:
-    """Returns the bytes that all processes on a host need. Each worker has its own stages."""
+    """Returns the bytes that all processes on a host need. Counts each worker's processes separately, and shared memory
+    once."""
     return sum(need.total_bytes * (1 if need.process == "shared" else workers) for need in needs)
 
 
 def on_machines(needs: Sequence[Need], shared: Need, workers: int) -> list[Need]:
-    """Returns the memory for worker 0's processes if each process is on its own machine. Other workers need less.
+    """Returns the memory needs of worker 0 and its pipeline stages if each process is on its own machine. Other workers
+    need less.
 
     Each process then has the optimizer's state for its layers. With several workers, a stage of worker 0 also has all
-    workers' gradients and their mean. The worker has two copies of its parameters, and all workers' gradients.
+    workers' gradients and their mean. The worker process itself holds two copies of its parameters, and all workers'
+    gradients.
     """
     whole = sum(need.parameters_bytes for need in needs)
-    tables = max(shared.parameters_bytes - whole, 0)  # bytes of parameters with sparse gradients: only in the worker
+    tables = max(shared.parameters_bytes - whole, 0)  # bytes of sparse embedding tables, which only the worker holds
     found = []
     for place, need in enumerate(needs):
         parameters = need.parameters_bytes if place else 2 * need.parameters_bytes + tables
@@ -50,8 +53,8 @@ def on_machines(needs: Sequence[Need], shared: Need, workers: int) -> list[Need]
 def divide(sizes: Mapping[int, int], used: Sequence[AbstractSet[int]]) -> list[tuple[int, int]]:
     """Returns (bytes of parameters, bytes of gradients) for each process, the worker first.
 
-    ``sizes``: parameter -> bytes. ``used``: for each stage, the parameters of its layers. The worker has all other
-    parameters. If several stages use a parameter, they share its memory, but each stage has its own gradient.
+    ``sizes``: parameter ID -> its bytes. ``used``: for each stage, the IDs of its layers' parameters. The worker has
+    all other parameters. If several stages use a parameter, they share its memory, but each stage has its own gradient.
     """
     seen: set[int] = set()
     stages = []

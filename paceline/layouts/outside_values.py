@@ -1,4 +1,5 @@
-"""Notices when the script has changed something that layers read, such as a variable of its file."""
+"""Detects when the user's script changes a value that pipelined layers read, such as a global variable. Stages in other
+processes would otherwise keep computing with the old value."""
 
 from __future__ import annotations
 
@@ -15,8 +16,9 @@ _MOST = 10_000  # more values take too long to compare for each batch
 
 
 class OutsideValues:
-    """All that these layers can read, except their inputs, parameters, buffers and plain-valued attributes: processes
-    that compute the layers share or get those."""
+    """A snapshot of the outside values that ``layers`` can read, such as globals and config objects. Leaves out inputs,
+    parameters, buffers and the modules' scalar attributes, which the pipeline stages share or receive with each
+    batch."""
 
     def __init__(self, layers: Sequence[Layer]) -> None:
         self._modules = {id(module) for module in modules_of(layers)}
@@ -54,7 +56,7 @@ class OutsideValues:
 
 
 def _is_same(new: Any, old: Any) -> bool:
-    """True if ``new`` is as good as ``old`` for layers that have read ``old``."""
+    """True if layers that have read the value ``old`` would compute the same with ``new``."""
     if new is old:
         return True
     if type(new) is not type(old):

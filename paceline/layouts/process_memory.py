@@ -32,7 +32,7 @@ def peak_below() -> int:
     that several processes share counts once."""
     total = 0
     for process in descendants(os.getpid()):
-        its, shared = resident(process), resident(process, "smaps_rollup")  # Pss_...: divided by its number of users
+        its, shared = resident(process), resident(process, "smaps_rollup")  # Pss_* splits shared pages among processes
         if its and shared:
             total += shared["Pss_Anon"] + shared["Pss_Shmem"] + max(its["VmHWM"] - its["VmRSS"], 0)
     return total

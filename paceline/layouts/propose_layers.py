@@ -1,6 +1,7 @@
 """Proposes layers to spread over processes: runs a model's first batch, and records the calls of all its modules.
 
-This runs in a forked copy of the worker, so changes do no harm. ``compare_batches.py`` checks the proposal.
+This runs in a forked copy of the worker, so side effects on the model are discarded. ``compare_batches.py`` checks the
+proposal.
 """
 
 from __future__ import annotations
@@ -39,9 +40,11 @@ class Chain(msgspec.Struct, frozen=True):
     layers: list[LayerCall]
     work: list[int]  # floating-point operations of each layer
     all_work: int  # floating-point operations of the whole model
-    by_sample: list[bool] | None  # True for layer inputs whose first dimension is the batch; None: do not split batches
+    # For each extra tensor argument of the layers, True if its first dimension is the batch. None if batches must not
+    # be split into micro-batches.
+    by_sample: list[bool] | None
     is_random: bool  # True if a layer draws random numbers from torch's generator
-    activations: list[int] = []  # bytes that each layer's operations return: at most so much is kept for backward
+    activations: list[int] = []  # output bytes of each layer's operations; an upper bound of its saved activations
 
 
 @dataclass(eq=False)
@@ -49,13 +52,13 @@ class _Ran:
     """A call of a module, recorded while the model runs."""
 
     module: nn.Module
-    before: Sequence[_Ran]  # the calls that returned this call's input
+    before: Sequence[_Ran]  # the module calls whose output is this call's input
     work: int
-    activations: int  # bytes
+    activations: int  # bytes of the tensors that the call's operations return
     nones: int = -1  # number of Nones after the tensor in the returned tuple; -1 if the module returns no tuple
     result: dict[str, Any] = field(default_factory=dict)  # size and dtype of the output tensor; empty for other outputs
     is_random: bool = False
-    is_last: bool = False  # True if the model uses the output for more than the next layer, so no layer may follow
+    is_last: bool = False  # True if the model also uses the output outside the next layer, so a pipeline must end here
 
 
 def propose(
@@ -69,7 +72,7 @@ def propose(
 ) -> Chain:
     """Returns at least ``stages`` layers to spread over processes. Raises ConfigError if there are fewer. ``staying``:
     classes of modules that stay in the worker. ``apart``: True if stages do not share the worker's memory."""
-    model.train()  # the model may be in eval mode if stages are on other hosts
+    model.train()  # with stages on other hosts, the first batch may be an evaluation batch
     names = {module: name for name, module in model.named_modules()}
     run = partial(model.forward, *args, **kwargs)
     with torch.no_grad(), uncompiled():
@@ -94,12 +97,12 @@ def propose(
     while len(found := _longest(calls, stages)) >= stages:
         try:
             layers = [Layer(call.module, LayerCall(names[call.module], call.nones)) for call in found]
-            load_random_states(numbers)  # then the model leaves out the same layers again
+            load_random_states(numbers)  # with the same RNG states, a model with layer dropout skips the same layers
             with uncompiled():
                 run_without(layers, run, note)
             if chain is not None:
                 return chain
-            calls.remove(found[0])  # the model has called it in another way than before
+            calls.remove(found[0])  # the model did not call the first layer as recorded, so drop that candidate
         except LayerCannotMove as astray:
             found[astray.number].is_last = True
             if astray.why:
@@ -122,8 +125,8 @@ def _bound(modules: Collection[nn.Module]) -> set[nn.Module]:
 
 
 def _longest(calls: Sequence[_Ran], least: int) -> list[_Ran]:
-    """Returns the chain of calls that saves the most time with ``least`` processes. In a chain, each call gets the
-    output of the call before."""
+    """Returns the chain of module calls that saves the most time when pipelined over ``least`` processes. In a chain,
+    each call takes the output of the previous call."""
     best = dict[_Ran, list[_Ran]]()
 
     def worth(path: Sequence[_Ran]) -> tuple[bool, int, int]:
@@ -131,7 +134,7 @@ def _longest(calls: Sequence[_Ran], least: int) -> list[_Ran]:
 
     def saving(path: Sequence[_Ran]) -> tuple[bool, float, int, int]:
         is_enough, total, length = worth(path)
-        busiest = max(max((call.work for call in path), default=0), total / least)  # the others wait for this process
+        busiest = max(max((call.work for call in path), default=0), total / least)  # FLOPs of the slowest stage
         return is_enough, total - busiest, total, length
 
     for call in calls:
@@ -162,8 +165,9 @@ class _FlopCounter(TorchDispatchMode):
 
 
 def _watch_most(model: nn.Module, run: Callable[[], Any]) -> tuple[list[_Ran], int, dict[str, Any]]:
-    """Returns the calls of the model's modules, the model's FLOPs, and the random numbers that led to these calls. If
-    the model draws Python's or NumPy's random numbers, it may leave out layers, so takes the longest of some runs."""
+    """Runs the model and returns its module calls, its FLOPs, and the RNG states from before that run. A model that
+    uses Python's or NumPy's RNG may skip layers at random, so it is run several times, and the run with the most calls
+    is returned."""
     found = []
     for _ in range(_TRIES):
         numbers = random_states()

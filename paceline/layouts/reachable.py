@@ -25,8 +25,8 @@ PLAIN = (type(None), bool, int, float, str, bytes, torch.dtype, torch.device)
 _MOST = 200_000  # how many values are visited at most
 _CODE = (ModuleType, type, FunctionType)
 _OF_MODULES = vars(nn.Module()).keys() - {"training"}  # attributes that each module has, such as its hooks
-_STRANGE = {*sys.stdlib_module_names, "torch", "paceline"}  # packages whose objects are not part of the model
-_HOLDERS = (SimpleNamespace, Namespace, local)  # classes in such packages whose objects have the script's values
+_STRANGE = {*sys.stdlib_module_names, "torch", "paceline"}  # packages that are not searched for the model's state
+_HOLDERS = (SimpleNamespace, Namespace, local)  # standard-library classes that may hold the script's values
 
 
 def reached(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
@@ -47,7 +47,8 @@ def reached(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 
 def containers_of(model: nn.Module) -> list[Any]:
-    """Returns the lists, dicts, sets and deques that the model's code can reach, with those of objects' attributes."""
+    """Returns all lists, dicts, sets and deques that the model's code can reach, including the ``__dict__`` of
+    reachable objects."""
     values = [value for _, value in reached({"the model": model}) if not isinstance(value, (*PLAIN, *_CODE, Tensor))]
     with_attributes = [one for one in values if isinstance(one, nn.Module) or not _is_strange(type(one))]
     attributes = [its for one in with_attributes if isinstance(its := getattr(one, "__dict__", None), dict)]
@@ -55,7 +56,7 @@ def containers_of(model: nn.Module) -> list[Any]:
 
 
 def parts_of(value: Any) -> Iterator[tuple[str, Any]]:
-    """Yields what ``value`` consists of or refers to, with names."""
+    """Yields (name, child) for the items, attributes and variables that ``value`` directly refers to."""
     match value:
         case nn.Module():
             yield from (pair for pair in vars(value).items() if pair[0] not in _OF_MODULES)
@@ -91,8 +92,8 @@ def parts_of(value: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _variables(function: FunctionType) -> Iterator[tuple[str, Any]]:
-    """Yields the variables outside of a function that it uses. Of the script's own files, yields functions and classes,
-    too, and the variables that the function reads as attributes of a module."""
+    """Yields (name, value) for the global and closure variables that ``function`` uses. Includes functions, classes and
+    module attributes only if they come from the user's own files."""
     code, (variables, names) = function.__code__, _names_in(function.__code__)
     used = {name: function.__globals__[name] for name in variables if name in function.__globals__}
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
@@ -111,8 +112,8 @@ def _variables(function: FunctionType) -> Iterator[tuple[str, Any]]:
 
 @cache
 def _names_in(code: CodeType) -> tuple[frozenset[str], frozenset[str]]:
-    """Returns the names of the global variables that a function and the functions in it use, and all names, also those
-    of attributes."""
+    """Returns two sets of names that ``code`` and its nested functions use: the global variables, and all names
+    including attribute names."""
     inner = [_names_in(const) for const in code.co_consts if isinstance(const, CodeType)]
     variables = {step.argval for step in get_instructions(code) if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
     return (

@@ -1,4 +1,4 @@
-"""Finds out how much memory each process of a worker needs: runs a script up to its first backward pass without values.
+"""Estimates the memory of each pipeline stage by a dry run of the user's script, up to its first backward pass.
 
 Parameters are torch's fake tensors: they have a shape and a dtype, but no memory, and nothing is computed with them.
 """
@@ -53,7 +53,7 @@ class Rehearsal:
             register(module, name, parameter)
             if type(parameter) is nn.Parameter:
                 self.has_parameters = True
-                module._parameters[name] = mode.from_tensor(parameter)  # type: ignore[assignment]  # the same each time
+                module._parameters[name] = mode.from_tensor(parameter)  # type: ignore[assignment]  # keeps weight ties
 
         def stop(*_: Any, **__: Any) -> None:
             self.measure()
@@ -71,7 +71,8 @@ class Rehearsal:
                 forget(model)
 
     def rehearse_model(self, model: nn.Module, tell: Callable[[str], None]) -> None:
-        """Divides the model's layers as in a real run, but computes all layers in this process. Raises ConfigError."""
+        """Assigns the model's layers to pipeline stages as in a real run, but computes all layers in this process.
+        Raises ConfigError."""
         if any(parameter.device.type != "cpu" for parameter in model.parameters()):
             raise ConfigError(f"{type(model).__name__} is on a GPU, and only the memory of CPUs is planned")
         its = spread(model, self._stages, 1, tell)
@@ -92,8 +93,8 @@ class Rehearsal:
         self._activations = [sum(size for at, size in found.values() if at == k) for k in range(self._stages)]
 
     def needs(self, parameters: Collection[Tensor]) -> list[Need]:
-        """Returns the memory that each process needs for these parameters and the batch, the worker first. Empty if no
-        model has been trained yet."""
+        """Returns the memory that each process needs for these parameters and one batch's activations, the worker
+        first. Empty if no model has been trained yet."""
         shares = [share for model, its in self._spreads if (share := its.shares())]
         if not shares:
             return []

@@ -1,4 +1,4 @@
-"""Spreads the layers of a worker's model over the worker and other processes, its stages.
+"""Spreads the layers of a worker's model over a pipeline: the worker and further processes, its stages.
 
 The model's own ``forward`` runs in the worker, on the whole batch. Where it calls the layers that are spread, the batch
 passes through all processes in micro-batches (GPipe, Huang et al. 2019). So the script can use any loss and any output,
@@ -39,13 +39,16 @@ from paceline.layouts.stage_passes import StagePasses
 from paceline.memory.board import ReportWaiting
 
 MICRO_BATCHES = 4
-# Floating-point operations for each weight in a micro-batch: as many as for 128 rows. With fewer, reading the weights
-# again for each micro-batch costs more time than parallel processes save.
+# The least FLOPs per weight that a micro-batch should have; equals a linear layer on 128 rows. In smaller
+# micro-batches, reading the weights again costs more time than pipelining saves.
 _LEAST_OPERATIONS = 2 * 128
-_COMPARED_AGAIN = {16**power for power in range(2, 16)}  # numbers of batches; each comparison takes as long as 5 to 10
+# The batch numbers at which the pipeline is checked again against a single process. A check takes as long as 5 to 10
+# batches.
+_COMPARED_AGAIN = {16**power for power in range(2, 16)}
 _MOST_WORK = 0.9  # if a process has a larger share of the FLOPs, a warning says that the layout gains nothing
 
-# Replaces calls of a model. The last argument makes the original call.
+# A function that runs in place of ``model(*args, **kwargs)``. Its arguments: the model, args, kwargs, and a function
+# that makes the original call.
 RunModel = Callable[[nn.Module, tuple[Any, ...], dict[str, Any], Callable[[], Any]], Any]
 _OTHER_WAY = "the model uses its layers in another way than with its first batch, or they have new hooks"
 _runs: weakref.WeakKeyDictionary[nn.Module, RunModel] = weakref.WeakKeyDictionary()
@@ -78,7 +81,8 @@ def check_not_compiled(model: nn.Module) -> None:
 
 
 def instead(model: nn.Module, run: RunModel) -> None:
-    """Replaces calls of ``model`` by calls of ``run``. Adds no attribute, as the script may copy ``model``."""
+    """Makes ``model(...)`` call ``run`` instead. Patches the model's class and adds no attribute to ``model``, so
+    copies of the model are not affected."""
     kind: Any = type(model)
     if not hasattr(kind.__call__, "spreads"):
         kind.__call__ = _call_of(kind.__call__)
@@ -103,38 +107,39 @@ def _call_of(usual: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class StageHosts(Protocol):
-    """Connects a worker with its stages on other hosts."""
+    """Connects a worker with its pipeline stages on other hosts."""
 
     def agree(self, decide: Callable[[], Chain]) -> Chain:
         """Calls ``decide`` in worker 0, and returns the result in all workers. Raises ConfigError if this fails."""
 
     def start(self, model: nn.Module, layers: Sequence[Layer], bounds: Sequence[int]) -> Any:
-        """Starts the stages, and returns an object with the methods of ``ForkedStages``."""
+        """Starts the pipeline stages on the other hosts. Returns a handle to them, with the methods of
+        ``ForkedStages``."""
 
 
 class SpreadModel:
-    """Computes the batches of one model over several processes. Without gradients, as in an evaluation, the worker
-    computes all layers itself, unless stages are on other ``hosts``."""
+    """Runs one model as a pipeline over several processes. For batches without gradients, as in an evaluation, the
+    worker computes all layers itself, unless the stages are on other ``hosts``."""
 
     def __init__(
         self, stages: int, parts: int, tell: Callable[[str], None], waiting: ReportWaiting, hosts: StageHosts | None
     ) -> None:
         self._stages, self._parts, self._tell, self._waiting, self._hosts = stages, parts, tell, waiting, hosts
-        self.names = ["worker", *(f"stage {stage}" for stage in range(1, stages))]  # for messages
+        self.names = ["worker", *(f"stage {stage}" for stage in range(1, stages))]  # process names shown to the user
         self.was_tried = False  # True once the first batch has shown which layers can be spread
         self._chain: Chain | None = None
         self._layers: Sequence[Layer] = ()
         self._passes: StagePasses | None = None
         self._is_told = False
         self._batches = 0
-        self._evaluates = hosts is not None  # True if ``compute`` also computes evaluations
+        self._evaluates = hosts is not None  # True if evaluation batches also go through the pipeline
 
     def peaks(self) -> list[int]:
         """Returns the peak memory of the worker and of each stage in bytes. Empty if there are no stages."""
         return self._passes.peaks() if self._passes is not None else []
 
     def close(self) -> None:
-        """Ends the stages. The next training batch starts new ones."""
+        """Ends the stage processes. The next training batch starts new ones."""
         if self._passes is not None:
             self._passes.close()
 
@@ -186,7 +191,8 @@ class SpreadModel:
             self._start_passes(self._hosts.start(model, self._layers, self._bounds))
 
     def _compare_again(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Checks that the layers still compute the same over several processes: one may begin to mix samples later."""
+        """Checks again that the pipeline computes the same as a single process. A layer may begin to mix the samples of
+        a batch only later in training, which micro-batches would break."""
         try:
             with self._waiting():
                 chain = self.choose(model, args, kwargs)
@@ -220,13 +226,14 @@ class SpreadModel:
         numbers = random.getstate(), np.random.get_state()  # each forked copy then draws the same random numbers
 
         def seen(chain: Chain | None, exact: bool) -> SeenBatch:
-            """Runs only in forked copies of this process, so it may change ``self``."""
+            """Runs the trial batch with ``chain`` pipelined, or unpipelined if None. Is called only in forked copies of
+            this process, so it may change ``self``."""
             random.setstate(numbers[0])
             np.random.set_state(numbers[1])
             self.was_tried, self._hosts, self._waiting, self._tell = True, None, nullcontext, refuse
             self._chain = chain
             if chain is not None:
-                self.use(model, replace(chain, is_random=False))  # else ``compute`` would draw a random number
+                self.use(model, replace(chain, is_random=False))  # keeps the pipeline from drawing a seed from the RNG
             return observe(model, args, kwargs, exact=exact)
 
         proposed = partial(propose, model, args, kwargs, stages=self._stages, apart=self._hosts is not None)
@@ -261,13 +268,15 @@ class SpreadModel:
         return found
 
     def compute(self, calls: Mapping[int, LayerCall], given: Sequence[Tensor]) -> Tensor:
-        """Computes the called layers. ``given``: the first one's input, then tensors passed to any of them."""
+        """Computes the layers in ``calls`` through the pipeline. ``given``: the first layer's input, then all other
+        tensors that the model passed to these layers."""
         assert self._passes is not None
         self.passed = True
         return self._passes.forward(calls, given)
 
     def again(self, calls: Mapping[int, LayerCall], given: Sequence[Tensor]) -> Tensor:
-        """Computes layers whose outputs were not kept, without changing their buffers a second time."""
+        """Recomputes, in the worker, an intermediate layer output that the pipeline did not keep. Does not update the
+        layers' buffers a second time."""
         return compute_again([self._layers[number] for number in calls], given[0], given[1:])
 
 

@@ -1,7 +1,7 @@
-"""Sends batches through a worker's stages, and the gradients back.
+"""Sends batches forward through a worker's pipeline stages, and their gradients backward.
 
-A batch passes through all processes in micro-batches (GPipe, Huang et al. 2019). For autograd, what the worker sends to
-the first stage and gets from the last one are nodes of one graph.
+A batch passes through all processes in micro-batches (GPipe, Huang et al. 2019). Sending to the first stage and
+receiving from the last stage are nodes in the worker's autograd graph.
 """
 
 from __future__ import annotations
@@ -28,10 +28,11 @@ from paceline.params.table import is_remote
 
 
 class StagePasses:
-    """Computes layers over the worker and its stages.
+    """Runs the forward and backward passes of layers through the worker and its pipeline stages.
 
     ``bounds``: process k computes the layers ``[bounds[k], bounds[k + 1])``; process 0 is the worker. ``parts``: the
-    most micro-batches. ``remote``: the stages on other hosts; None: forks stages at the first batch.
+    maximum number of micro-batches. ``remote``: the stages on other hosts; if None, local stages are forked at the
+    first batch.
     """
 
     def __init__(
@@ -46,14 +47,14 @@ class StagePasses:
     ) -> None:
         self._chain, self._layers, self._bounds, self._parts = chain, layers, bounds, parts
         self._tell, self._waiting, self._remote = tell, waiting, remote
-        self._stages: Any = remote  # memory and gradients of the stages; ``stages_for_batch`` returns those that run
+        self._stages: Any = remote  # handle to the stages, remote or forked; None until local stages are first needed
         self.count = 0
-        self.dropped: list[int] = []  # numbers of forward passes whose activations the stages may free
+        self.dropped: list[int] = []  # IDs of finished forward passes, whose activations the stages may free
         self._unread = 0  # micro-batches whose gradients the worker has not received yet
         self._modes = read_modes(layers)
         # Makes autograd reach the stages on other hosts, even if no parameter in the worker needs a gradient.
         self._anchor = torch.zeros((), requires_grad=remote is not None)
-        self._changed_at = 0  # the last pass that needed new stages, since the script had changed a value
+        self._changed_at = 0  # number of the last batch before which the script changed a value that the layers read
         self._is_told = False
         self._always_anew = False
 
@@ -62,19 +63,19 @@ class StagePasses:
         return peaks(self._stages.pids) if isinstance(self._stages, ForkedStages) else []
 
     def close(self) -> None:
-        """Ends the stages. The next training batch starts new ones."""
+        """Ends the stage processes. The next training batch starts new ones."""
         if self._stages is not None:
             self._stages.close()
 
     def forward(self, calls: Mapping[int, LayerCall], given: Sequence[Tensor]) -> Tensor:
-        """Passes a batch through the called layers. ``given``: the first layer's input, then tensors passed to any
-        layer."""
+        """Passes a batch through the layers in ``calls``. ``given``: the first layer's input, then all other tensors
+        that the model passed to these layers."""
         layers = [self._layers[number] for number in calls]
         mine = layers[: sum(number < self._bounds[1] for number in calls)]
         if self._remote is not None:
             if [call.arguments for call in calls.values()] != [call.arguments for call in self._chain.layers]:
                 raise LayerCannotMove(0)
-        elif len({bisect(self._bounds, number) for number in calls}) == 1:  # nothing to compute at the same time
+        elif len({bisect(self._bounds, number) for number in calls}) == 1:  # all called layers belong to a single stage
             return compute(layers, given[0], given[1:])
         stages, before = self._begin()
         if stages is None:
@@ -83,7 +84,7 @@ class StagePasses:
         pieces = micro_batches(given, self._chain.by_sample, self._parts)
         parts = len(pieces)
         modes, known = read_modes(self._layers), self._modes
-        seed = torch.initial_seed() % 2**62 + self.count  # for layers that begin to draw random numbers later
+        seed = torch.initial_seed() % 2**62 + self.count  # a default seed, in case a layer begins to use the RNG later
         if self._chain.is_random:
             seed = int(torch.randint(1, 2**62, ()))
         note = TensorNote(
@@ -126,10 +127,11 @@ class StagePasses:
         return output
 
     def _begin(self) -> tuple[Any, Any]:
-        """Returns the stages for this batch. None: the worker must compute alone.
+        """Returns (the stages for this batch, the previous stages). The first is None if the worker must compute alone.
 
-        Layers can read things that nobody can watch. So batches 2, 4, 8, ... start new stages, and the old ones compute
-        a part of the batch, too. Also returns these old stages, else None.
+        Forked stages go stale if the script changes state that cannot be tracked. So batches 2, 4, 8, ... fork new
+        stages, and the previous stages compute one micro-batch for comparison. For all other batches, the second value
+        is None.
         """
         if self._stages is None:
             self._stages = ForkedStages(self._layers, self._bounds)
@@ -157,7 +159,8 @@ class StagePasses:
             self._tell(warning(what, why=why, fix="pass it to the layers as an argument"))
 
     def _replayed(self, stages: Any, note: TensorNote, tensors: list[Tensor]) -> Tensor | None:
-        """Returns what these stages compute from a micro-batch, or None if they fail. Leaves buffers as they are."""
+        """Runs one micro-batch through ``stages`` for comparison. Returns the output, or None if a stage fails.
+        Restores the layers' buffers afterwards."""
         before = [buffer.clone() for buffer in self._stages.buffers]
         with stages as (ahead, behind):
             ahead.send(note, tensors)
@@ -189,8 +192,8 @@ class StagePasses:
                 behind.send(TensorNote(batch.call, number, batch.parts, fresh=b"" if number else fresh), [piece])
 
     def receive_back(self, batch: _StagedBatch) -> tuple[list[Tensor], dict[Tensor, Tensor]]:
-        """Returns the gradients of the tensors that the first stage got in a micro-batch. After the last micro-batch,
-        also returns the gradients of the stages' parameters."""
+        """Waits for one micro-batch's backward pass through the stages. Returns the gradients of the first stage's
+        inputs, and the gradients of the stages' parameters. The latter are empty until the last micro-batch."""
         with self._waiting(), batch.stages as (ahead, _):
             note, tensors = _checked(*ahead.receive())
         self._unread -= 1
@@ -208,11 +211,12 @@ class _StagedBatch:
 
 
 class _MicroBatch(torch.autograd.Function):
-    """A micro-batch that was sent to the first stage. Its backward pass waits for the gradients from that stage.
+    """Autograd node for a micro-batch that was sent to the first stage. Its backward pass waits for that stage's
+    gradients.
 
-    Autograd first handles what was computed last. So the worker's own layers go backward at once, while the stages
-    compute the gradients of another micro-batch. ``token`` connects this node to ``_Whole``, whose backward pass must
-    come first. ``tensors``: the ``sent`` tensors that the first stage got, then the stages' parameters.
+    Autograd runs the newest nodes first. So the worker runs backward through its own layers for this micro-batch while
+    the stages work on the next one. ``token`` is a dummy tensor that makes the backward pass of ``_Whole``, which sends
+    the output's gradient, run first. ``tensors``: the ``sent`` inputs of the first stage, then the stages' parameters.
     """
 
     @staticmethod
@@ -229,7 +233,8 @@ class _MicroBatch(torch.autograd.Function):
 
 
 class _Whole(torch.autograd.Function):
-    """Joins the outputs of the last stage. The backward pass sends the gradient to the last stage."""
+    """Autograd node that concatenates the last stage's micro-batch outputs. Its backward pass sends the gradient to the
+    last stage."""
 
     @staticmethod
     def forward(ctx: Any, batch: _StagedBatch, token: Tensor, outputs: list[Tensor]) -> Tensor:
@@ -243,10 +248,12 @@ class _Whole(torch.autograd.Function):
 
 
 def micro_batches(given: Sequence[Tensor], by_sample: Sequence[bool] | None, parts: int) -> list[tuple[Tensor, ...]]:
-    """Divides the tensors that layers get into at most ``parts`` micro-batches. ``by_sample``: as in ``Chain``."""
+    """Splits the layers' input tensors ``given`` into at most ``parts`` micro-batches. ``by_sample`` tells for each
+    tensor after the first whether its first dimension is the batch; other tensors go whole to every micro-batch. If
+    ``by_sample`` is None, the batch is not split."""
     rows = 1 if by_sample is None else len(given[0])
     parts = max(min(parts, rows), 1)
-    flags = [True, *(by_sample or [False] * len(given[1:]))]  # longer if the model has left out layers
+    flags = [True, *(by_sample or [False] * len(given[1:]))]  # longer than ``given`` if the model has skipped layers
     pieces = [
         tensor.tensor_split(parts) if parts > 1 and flag and len(tensor) == rows else [tensor] * parts
         for tensor, flag in zip(given, flags, strict=False)

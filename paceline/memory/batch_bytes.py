@@ -1,6 +1,6 @@
 """Encodes a batch as bytes without pickle: tensors, arrays, numbers and text in tuples, lists and dicts.
 
-    length of the head u32 | head: msgpack of (structure, [(dtype, shape)]) | the tensors' bytes, one after the other
+    length of the header u32 | header: msgpack of (structure, [(dtype, shape)]) | the tensors' bytes, in order
 
 The structure is the batch, with [kind, ...] in place of each tuple, list, dict, array and tensor.
 """

@@ -33,14 +33,15 @@ from paceline.protocol.rounds import AWAY, LEFT, NEVER, NOT_PARKED, Waiting
 MAGIC = 0x31304C4341504C43
 MAX_LOADERS = 1024  # many, since some scripts wrap a new DataLoader for every epoch
 COLLECTIVES = MAX_LOADERS - 1  # not a loader: this index counts collective calls, such as run.wrap
-# What a sleeping process waits for: workers or servers, its worker, its pipeline stages, another data owner's process.
+# Values of ``Board.asleep``. A process waits for: other workers or servers, the worker that it belongs to, its pipeline
+# stages, or another data owner's process (vertical federated learning).
 AWAITS_OTHERS, AWAITS_ITS_WORKER, AWAITS_ITS_STAGES, AWAITS_A_PARTY = 1, 2, 3, 4
 _LINE = 8  # words in a cache line; each member's counter has its own cache line
 _SPINS = 40
 _WAIT_S = 0.5  # a sleeping process checks for an abort at least this often, even if no process wakes it
 
 T = TypeVar("T")
-# Returns a context manager that reports this process as waiting, not as stuck, such as ``Board.waiting``.
+# Type of a function like ``Board.waiting``: its context manager marks this process as waiting, not as stuck.
 ReportWaiting = Callable[[], AbstractContextManager[None]]
 
 
@@ -49,7 +50,7 @@ class Aborted(BaseException):
 
 
 def _word(place: int) -> int:
-    """Returns a property that reads and writes word ``place`` of the board."""
+    """Returns a property that reads and writes the 64-bit integer at index ``place`` of the shared status board."""
 
     def read(self: Board) -> int:
         return self._words[place]
@@ -60,11 +61,13 @@ def _word(place: int) -> int:
     return cast(int, property(read, write))
 
 
-_Size: TypeAlias = "int | Callable[[int, int], int]"  # number of words, or a function of (workers, servers)
+# a number of 64-bit words, or a function that computes it from (workers, servers)
+_Size: TypeAlias = "int | Callable[[int, int], int]"
 
 
 class _Column:
-    """An attribute of ``Board`` that stands for several words. ``is_watched``: unfinished changes can be undone."""
+    """Descriptor for an array of 64-bit integers in ``Board``. ``is_watched``: True if writes are journaled, so that
+    they can be undone when the writer dies."""
 
     def __init__(self, size: _Size, *, is_watched: bool) -> None:
         self._size, self._is_watched = size, is_watched
@@ -91,7 +94,7 @@ def _watched(size: _Size = lambda workers, _: workers) -> Watched:
 
 
 def layout(workers: int, servers: int) -> dict[str, slice]:
-    """Returns the range of words of each column, by the column's name."""
+    """Returns for each array attribute of ``Board``, by name, its range of 64-bit words in the shared memory."""
     places, start = {}, 2 * _LINE
     for name, column in vars(Board).items():
         if isinstance(column, _Column):
@@ -101,7 +104,8 @@ def layout(workers: int, servers: int) -> dict[str, slice]:
 
 
 class Board(rounds.BoardState):
-    """The status board, mapped into this process. ``protocol/rounds.py`` explains attributes without a comment."""
+    """The shared memory in which a host's processes publish their state, mapped into this process. ``BoardState`` in
+    ``protocol/rounds.py`` explains the attributes that have no comment here."""
 
     aborting = _word(3)
     interrupted_by = _word(4)  # number of the signal that asked the workers to stop, or 0
@@ -112,37 +116,41 @@ class Board(rounds.BoardState):
     worker_alarms = _word(9)
     wanted = _word(10)  # number of workers that the run should have
     joins = _word(11)
-    crew = _word(12)  # which servers apply gradients now (protocol/crew.py)
+    crew = _word(12)  # encodes which parameter servers apply gradients now (protocol/crew.py)
     width = _word(13)
     kept_servers = _word(14)  # number of servers that stay; servers with higher ranks should leave
-    doublings = _word(15)  # how many times S of ``bounded:S``, or H of ``local:H``, is doubled (``--adapt pace``)
+    doublings = _word(15)  # how many times ``--adapt pace`` has doubled S of ``--pace bounded:S``, or H of ``local:H``
 
-    # The columns below have a value for each worker.
+    # Each array below has a value for each worker.
     gone = _column()
     deaths = _column()
     given_up = _column()
     leaving = _column()
     coming = _watched()
     settled = _watched()
-    places = _watched(lambda workers, _: 2 * workers)  # position in the data: epoch's ID, number of batches
+    # two values for each worker, its position in the data: ID of the epoch, number of batches read
+    places = _watched(lambda workers, _: 2 * workers)
     parked = _column()
     out = _column()
     ended = _column()
     asks = _column()
     answers = _watched()
     strikes = _column()  # a bit for each of the worker's last gradients: 1 if NaN or infinite (protocol/strikes.py)
-    in_hand = _column()  # which batch the worker computes on; 0: none, or its process has not finished a step
-    longest_ns = _column()  # the worker's longest computation for a step so far
+    # number of the worker's current batch; 0 if it has none, or its process has not finished a step yet
+    in_hand = _column()
+    longest_ns = _column()  # the longest time that the worker has computed for one step, in nanoseconds
     sent_samples = _column()  # number of samples in the worker's last gradient
-    # At paces quorum, bounded and async: the sum of ``sent_samples`` over the worker's gradients that were applied.
+    # In asynchronous training: the total number of samples in the worker's gradients that were applied.
     trained_samples = _watched()
-    recorded = _column()  # numbers for ``records``
+    recorded = _column()  # sequence number and length of the worker's newest record (memory/records.py)
     adopted_workers = _column()  # process ID of a worker that torchrun or Ray has started on this host, else 0
 
     exits = _column(1)
-    roll_is_due = _column(1)  # 0 while no worker is parked and ``out`` is up to date, so that most steps skip the roll
+    # 1 if ``out`` must be recomputed when the lock is released; 0 while it is up to date and no worker waits at an
+    # epoch's end
+    roll_is_due = _column(1)
 
-    # The columns below have one or more values for each DataLoader.
+    # Each array below has one or more values for each DataLoader.
     evaluated = _column(MAX_LOADERS)
     trained = _column(MAX_LOADERS)
     decided = _watched(MAX_LOADERS)  # the last epoch after which workers checked whether training is over
@@ -150,15 +158,17 @@ class Board(rounds.BoardState):
     drained = _watched(MAX_LOADERS)
     deals = _watched(MAX_LOADERS * PASSES)
     lost = _watched(MAX_LOADERS * PASSES)
-    windows = _watched(lambda workers, _: Windows.words_needed(workers))  # for ``--balance``
+    # the batch sizes that ``--balance`` has given the workers
+    windows = _watched(lambda workers, _: Windows.words_needed(workers))
     _shares = _watched(lambda workers, _: MAX_LOADERS * PASSES * words_of_shares(workers))
     _outs = _watched(lambda workers, _: MAX_LOADERS * PASSES * workers)
     _passes = _column(lambda workers, _: MAX_LOADERS * workers)
     _looks = _column(lambda workers, _: MAX_LOADERS * 2 * workers * 3)
 
-    # ``asleep``: for each worker, then for each server, what the process waits for.
+    # For each worker, then for each server: what the process waits for (AWAITS_...), or 0 if it does not wait.
     asleep = _column(lambda workers, servers: workers + servers)
-    _spare = _column(1)  # written instead of ``asleep`` by processes that are neither worker nor server
+    # dummy target: processes that are neither worker nor server write here instead of to ``asleep``
+    _spare = _column(1)
     _counters = _column(lambda workers, servers: (workers + servers + 1) * _LINE)  # processes sleep until these change
 
     _records = _column(lambda workers, _: words_of_records(workers))
@@ -170,7 +180,7 @@ class Board(rounds.BoardState):
         assert words[0] == MAGIC, "not a board"
         self._memory = memory
         self._view(words, memoryview(memory).cast("d"), segment.address(memory), words[1], words[2])
-        self.cores = usable_cores()  # ``wait`` only spins if each process has a core; 0: never
+        self.cores = usable_cores()  # ``wait`` busy-waits only if each process has one of these cores; 0: it never does
 
     def _view(
         self, words: memoryview[int], floats: memoryview[float], address: int, workers: int, servers: int
@@ -187,15 +197,17 @@ class Board(rounds.BoardState):
         self.records = Records(self.recorded, self._records)
         self.shares = Shares(self.deals, self.lost, self._shares, self._outs, workers)
         self._asleep = self._spare  # where this process writes what it waits for
-        # ``wait`` calls ``on_alarm`` after each ``alarm``, and writes the result of ``waits_for`` to ``asleep``.
+        # Hooks of ``wait``: it calls ``on_alarm`` after each ``alarm``, and publishes the result of ``waits_for`` while
+        # it sleeps.
         self.on_alarm: Callable[[Callable[[], object]], None] = lambda ask: None
         self.waits_for: Callable[[], int] = lambda: AWAITS_OTHERS
         self.waited_s = 0.0  # how long this process has waited in ``wait``
-        self._heard = 0  # the value of ``alarms`` at the last call of ``on_alarm``
+        self._heard = 0  # how many alarms there had been when this process last called ``on_alarm``
 
     @staticmethod
     def create(workers: int, servers: int, *, places: tuple[int, int] | None = None) -> int:
-        """Creates a board and returns its file descriptor. ``places``: room for (workers, servers)."""
+        """Creates a status board and returns its file descriptor. ``places``: the most (workers, servers) that the run
+        may ever have."""
         most, most_servers = places or (workers, servers)
         columns = layout(most, most_servers)
         fd = segment.create("the board", max(column.stop for column in columns.values()) * 8)
@@ -250,7 +262,7 @@ class Board(rounds.BoardState):
             self._asleep[0] = 0
 
     def is_awaited(self, member: int) -> bool:
-        """True if a worker waits for other processes, and ``member`` does not."""
+        """True if some worker waits for other processes while the worker or server ``member`` does not."""
         return self.asleep[member] != AWAITS_OTHERS and any(word == AWAITS_OTHERS for word in self.asleep[: self.width])
 
     def publish(self, number: int) -> None:
@@ -263,7 +275,7 @@ class Board(rounds.BoardState):
         return self._passes[start : start + self.workers]
 
     def look(self, loader: int, number: int, worker: int) -> memoryview[float]:
-        """Returns a worker's sums over an epoch: [loss x samples, samples, steps]. The last two epochs are kept."""
+        """Returns a worker's sums over epoch ``number``: [loss x samples, samples, steps]. Two epochs are stored."""
         start = self.layout["_looks"].start + ((loader * 2 + number % 2) * self.workers + worker) * 3
         return self._floats[start : start + 3]
 
@@ -292,7 +304,7 @@ class Board(rounds.BoardState):
         self.deaths[worker] += 1
         if for_good:
             # Collective calls, such as run.barrier, no longer wait for the dead worker. The next optimizer step still
-            # does, until a worker has handled the death.
+            # waits, until another worker has handled the death.
             if self.parked[worker] == COLLECTIVES + 1:
                 self.parked[worker] = NOT_PARKED
             self.passes(COLLECTIVES)[worker] = NEVER
@@ -308,7 +320,8 @@ class Board(rounds.BoardState):
         treat the new worker like the replacement of a dead worker (docs/design/checkpoints-and-scaling.md).
         """
         self.passes(COLLECTIVES)[worker] = collectives
-        self._words[self.layout["coming"].start + worker] = 1  # not ``self.coming``, which needs the run's lock
+        # bypasses ``self.coming``, whose writes need the run's lock
+        self._words[self.layout["coming"].start + worker] = 1
         self.leaving[worker] = 0
         self.given_up[worker] = 0
         self.deaths[worker] += 1

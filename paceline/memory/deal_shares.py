@@ -14,17 +14,21 @@ from paceline.protocol.log import from_masks, to_masks
 from paceline.protocol.rounds import place_of
 
 PASSES = 2  # how many epochs of each loader the board stores
-_COUNT_BITS = 41  # in ``outs``, the lowest 41 bits of a word are the number of batches
+_COUNT_BITS = 41  # a lost worker's number of trained batches is stored in this many low bits of an integer
 
 
 def words_of_shares(workers: int) -> int:
-    """Returns how many words an epoch needs: its number, its first deal, and a bit for each worker (1: has a share)."""
+    """Returns how many 64-bit words store one epoch's division of batches among workers: the epoch's number, the number
+    of its first division, and a bit for each worker (1: it gets batches)."""
     return 2 + -(-workers // 64)
 
 
 class Shares:
-    """How each epoch's batches are divided among workers. Write under the run's lock. ``outs``: a word for
-    each lost worker, with its last share of the batches, and how many batches of this share were trained on."""
+    """Records how each epoch's batches are divided among workers. Write only while holding the run's lock.
+
+    ``outs`` has an integer for each lost worker: the last division that included it, and how many of its batches in
+    that division were trained on.
+    """
 
     def __init__(self, deals: Watched, lost: Watched, shares: Watched, outs: Watched, workers: int) -> None:
         self._deals, self._lost, self._shares, self._outs, self._workers = deals, lost, shares, outs, workers
@@ -57,13 +61,14 @@ class Shares:
         return [(place // PASSES, word - 1) for place, word in words if word]
 
     def take_out(self, loader: int, number: int, worker: int, batches: int) -> None:
-        """Excludes a lost worker from the epoch. ``batches``: how many batches of its last share were trained on."""
+        """Excludes a lost worker from the epoch. ``batches``: how many of its assigned batches were trained on."""
         place = place_of(loader, number)
         deal = self._deals[place] - self._shares[place * self._size + 1]
         self._outs[place * self._workers + worker] = deal + 1 << _COUNT_BITS | batches
 
     def lose(self, loader: int, number: int) -> None:
-        """Records that a worker was lost for good, so that the epoch's remaining batches are divided again."""
+        """Records that a worker has died and is not replaced, so that the epoch's remaining batches are divided
+        again."""
         self._lost[place_of(loader, number)] = 1
 
     def deal_anew(self, loader: int, number: int) -> None:

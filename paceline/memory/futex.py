@@ -16,7 +16,7 @@ from paceline.errors import HostError
 from paceline.memory.system_calls import libc
 
 _CALL_NUMBER = {"x86_64": 202, "aarch64": 98, "arm64": 98, "riscv64": 98, "ppc64le": 221}
-_WAIT, _WAKE = 0, 1  # operations; their PRIVATE variants work only within one process
+_WAIT, _WAKE = 0, 1  # futex operations; their PRIVATE variants would work only within one process
 _EVERYONE = 2**31 - 1
 
 

@@ -13,13 +13,15 @@ from collections.abc import Callable
 from paceline.memory.ordered import FixedWords
 
 ENTRIES = 1 << 14
-WORDS = 1 + 2 * ENTRIES  # one for the number of changes, two for each change: position, old value
+# size of the journal in 64-bit words: the number of changes, then (position, old value) for each
+WORDS = 1 + 2 * ENTRIES
 _PLACE_BITS = 40
 _DOUBLE, _WORD = struct.Struct("d"), struct.Struct("Q")
 
 
 class Journal:
-    """The old values of words that are being changed. ``words``: shared memory for the journal, zeros at first."""
+    """An undo log for shared memory: stores the old values of integers that are being changed. ``words``: shared memory
+    for the log, zeros at first."""
 
     def __init__(self, words: memoryview[int]) -> None:
         self._words = words
@@ -27,11 +29,11 @@ class Journal:
         self.publish: list[Callable[[], None]] = []  # functions to call before the lock is released
 
     def map(self, segment: int, words: memoryview[int]) -> None:
-        """Registers a segment whose words can be restored. ``segment``: its number, the same in every process."""
+        """Registers shared memory whose changes can be undone. ``segment``: its ID, the same in every process."""
         self._segments[segment] = words
 
     def watch(self, segment: int, start: int, stop: int) -> Watched:
-        """Returns words ``[start, stop)`` of a segment. Changes to the result are written to the journal first."""
+        """Returns a view of the 64-bit words ``[start, stop)`` of a segment. Writes through the view can be undone."""
         return Watched(self, segment << _PLACE_BITS | start, self._segments[segment][start:stop])
 
     def save(self, place: int, old: int) -> None:
@@ -39,7 +41,7 @@ class Journal:
         count = words[0]
         assert count < ENTRIES, "too many changes under the lock for the journal"
         words[1 + 2 * count], words[2 + 2 * count] = place, old
-        words[0] = count + 1  # written last, so that only complete entries count
+        words[0] = count + 1  # written last, so that a half-written entry is ignored
 
     @property
     def is_clean(self) -> bool:
@@ -71,7 +73,7 @@ class Journal:
 
 
 class Watched(FixedWords):
-    """Words of shared memory. Each change first saves the old value in the journal."""
+    """A view of 64-bit integers in shared memory. Each write first saves the old value in the undo journal."""
 
     def __init__(self, journal: Journal, first: int, memory: memoryview[int]) -> None:
         self._journal, self._first, self._memory = journal, first, memory

@@ -15,14 +15,14 @@ from types import TracebackType
 
 from paceline.memory.journal import Journal
 
-_TRIES = 30  # before a process sleeps: most holds are shorter than waking up takes
+_TRIES = 30  # attempts to take the lock before sleeping: the lock is usually held for less time than waking up takes
 _RETRY_S = 0.002
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock of 64-bit Linux: type, whence, start, length, pid
 
 
 class Lock:
-    """Locks a file within a ``with`` block. Opens the file of ``fd`` again, as copies of a descriptor share one lock.
-    An exception in the block undoes the changes that were made through ``journal``."""
+    """An inter-process lock on the file ``fd``, for use in a ``with`` block. Opens the file again, since copies of a
+    descriptor would share one lock. An exception in the block undoes the changes made through ``journal``."""
 
     def __init__(self, fd: int, journal: Journal | None = None) -> None:
         import fcntl  # imported late, since Windows does not have it
@@ -73,7 +73,7 @@ class Lock:
         self._mutex.release()
 
     def forget(self) -> None:
-        """Called in a forked child: closes its copy of the descriptor, which would keep the lock if the parent died."""
+        """Closes the lock's descriptor in a forked child. The child's copy would keep the lock if the parent died."""
         os.close(self._fd)
         self._fd = -1
 

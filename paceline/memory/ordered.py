@@ -20,7 +20,8 @@ _WORD = 8
 
 
 def ordered(words: memoryview[int]) -> memoryview[int]:
-    """Returns 64-bit words with release and acquire semantics. Raises HostError if compiled functions are missing."""
+    """Wraps 64-bit integers in shared memory so that reads acquire and writes release. Raises HostError if this
+    processor needs paceline's compiled library for that, and the library is missing."""
     return words if _KEEPS_ORDER else cast("memoryview[int]", Ordered(words))
 
 

@@ -1,7 +1,7 @@
-"""Maps shared memory privately: this process sees what others write there, and its own writes stay its own.
+"""Maps shared memory copy-on-write: this process sees other processes' writes, but they do not see its writes.
 
 The kernel copies a page when the process first writes to it (mmap(2), MAP_PRIVATE). Such a *written* page no longer
-follows the shared memory, until it is dropped. ``/proc/self/pagemap`` tells which pages are written.
+shows changes of the shared memory, until it is dropped. ``/proc/self/pagemap`` tells which pages are written.
 """
 
 from __future__ import annotations
@@ -17,15 +17,17 @@ import numpy as np
 from paceline.memory import segment
 from paceline.memory.system_calls import check, libc
 
-Span: TypeAlias = tuple[int, int]  # bytes [start, stop)
+Span: TypeAlias = tuple[int, int]  # a range of bytes [start, stop)
 _PAGE = mmap.PAGESIZE
-# The highest bits of a page's entry in pagemap: in memory, swapped, of a file (Linux's admin-guide/mm/pagemap).
+# The three highest bits of a pagemap entry mean: present, swapped, file-backed (Linux's admin-guide/mm/pagemap).
 _PRESENT, _SWAPPED, _FLAGS_FROM = 0b100, 0b010, 61
 
 
 class PrivatePages:
-    """The bytes ``span`` of the shared memory ``fd``, as ``memory``. Spans of the methods count from its start, and are
-    widened to whole pages. Raises OSError."""
+    """A copy-on-write mapping, ``memory``, of the byte range ``span`` of the shared memory ``fd``. Raises OSError.
+
+    The methods' byte ranges are relative to the start of ``memory``, and are widened to whole pages.
+    """
 
     def __init__(self, fd: int, span: Span) -> None:
         first = span[0] // segment.HUGE_PAGE * segment.HUGE_PAGE
@@ -33,10 +35,11 @@ class PrivatePages:
         self.memory = self._whole[span[0] - first : span[1] - first]
         self._address = segment.address(self.memory)
         self._written: list[Span] = []
-        self._faults = -1  # how many page faults the process had when ``_written`` was found
+        self._faults = -1  # the process's page fault count when the written pages were last looked up
 
     def written(self) -> list[Span]:
-        """Returns the pages that this process has written to. Takes a microsecond unless it has had a page fault."""
+        """Returns the byte ranges of the pages that this process has written to. Takes a microsecond if the process has
+        had no page fault since the last call."""
         import resource  # imported late, since Windows does not have it
 
         usage = resource.getrusage(resource.RUSAGE_SELF)
@@ -59,7 +62,7 @@ class PrivatePages:
         return [(first, end) for first, end in edges.clip(0, len(self.memory)).reshape(-1, 2).tolist()]
 
     def detach(self) -> None:
-        """Writes to every page, so that none follows the shared memory any more."""
+        """Makes a private copy of every page, so that later changes of the shared memory are no longer visible here."""
         start = self._pages((0, 1))[0] - segment.address(self._whole)
         firsts = np.frombuffer(self._whole, np.uint8)[start::_PAGE]
         firsts |= 0
@@ -72,7 +75,7 @@ class PrivatePages:
             self._faults = -1
 
     def without(self, spans: Iterable[Span], kept: Iterable[Span]) -> list[Span]:
-        """Returns ``spans`` without the pages that ``kept`` touch. Both are in rising order."""
+        """Returns the byte ranges ``spans`` minus all pages that overlap a range in ``kept``. Both must be sorted."""
         left = list(spans)
         for span in kept:
             first, end = (address - self._address for address in self._pages(span))
@@ -90,8 +93,8 @@ class PrivatePages:
 
 @cache
 def are_possible() -> bool:
-    """True if private mappings follow the shared memory here, and their written pages are found. Sandboxes with a
-    kernel of their own may lack either."""
+    """True if copy-on-write mappings show other processes' writes on this system, and written pages can be detected.
+    Sandboxes with their own kernel may lack either feature."""
     size = 2 * _PAGE
     fd = segment.create("a trial", size)
     try:

@@ -1,8 +1,8 @@
-"""Keeps a few bytes of each worker in shared memory, where they survive the worker's process."""
+"""Stores a small record for each worker in shared memory, so that the record survives the worker's process."""
 
 from __future__ import annotations
 
-_WORDS = 128  # a worker has two places of this length, and writes them in turn
+_WORDS = 128  # size of a record's buffer in 64-bit words; each worker alternates between two buffers
 ROOM_BYTES = 8 * _WORDS
 
 
@@ -12,11 +12,13 @@ def words_of_records(workers: int) -> int:
 
 class Records:
     def __init__(self, newest: memoryview[int], words: memoryview[int]) -> None:
-        """``newest``: for each worker, the number of its newest record, and its length in the lowest 16 bits."""
-        self._newest, self._words = newest, getattr(words, "raw", words)  # only ``newest`` must be written in order
+        """``newest``: for each worker, its newest record's number, with the record's length in the lowest 16 bits.
+        ``words``: shared memory for the records."""
+        # only writes to ``newest`` need release semantics
+        self._newest, self._words = newest, getattr(words, "raw", words)
 
     def write(self, worker: int, record: bytes) -> None:
-        """Replaces the worker's record, of at most ``ROOM_BYTES``. Another process sees the old one or the new one."""
+        """Atomically replaces the worker's record, which may have at most ``ROOM_BYTES`` bytes."""
         assert len(record) <= ROOM_BYTES, f"a record of {len(record)} bytes"
         number = (self._newest[worker] >> 16) + 1
         filled = memoryview(record + bytes(-len(record) % 8)).cast("Q")
@@ -25,7 +27,7 @@ class Records:
         self._newest[worker] = number << 16 | len(record)
 
     def read(self, worker: int) -> bytes:
-        """Returns the worker's newest record, or nothing if it has written none."""
+        """Returns the worker's newest record, or empty bytes if it has written none."""
         number, length = divmod(self._newest[worker], 1 << 16)
         if not length:
             return b""

@@ -1,8 +1,9 @@
-"""Lets workers in and out of steps. No other file writes ``Board.out``, the column that steps read.
+"""Records which workers synchronous steps wait for. No other file updates ``Board.out``, where steps read this.
 
-A process changes the board under the run's lock: it parks, finishes an epoch, returns batches, or marks a worker as
-dead. When it releases the lock, it decides for all workers who is out now (``protocol/who_is_out.py``), and wakes
-those that wait. If it is killed before that, the next holder of the lock decides (docs/design/rounds-and-log.md).
+A process changes the status board under the run's lock: it begins to wait at an epoch's end, finishes an epoch, returns
+batches, or marks a worker as dead. When it releases the lock, it recomputes ``Board.out`` for all workers
+(``protocol/who_is_out.py``), and wakes the waiting ones. If it is killed before that, the next holder of the lock does
+so (docs/design/rounds-and-log.md).
 """
 
 from __future__ import annotations
@@ -26,12 +27,15 @@ class Roll:
         update = WeakMethod(self._update)
         gone = board.layout["gone"]
         self._gone = board.journal.watch(0, gone.start, gone.stop)
-        # Only committed changes may let a worker out: steps read ``Board.out`` without the lock.
+        # Update ``Board.out`` only after changes are committed, since steps read it without the lock.
         board.journal.publish.append(lambda: alive() if (alive := update()) else None)
 
     def park(self, worker: int, place: int) -> None:
-        """Records that the worker waits at ``place``, a value of ``Board.parked``. The worker may continue once it is
-        no longer out, and must call ``unpark`` in the same hold of the lock in which it has read that."""
+        """Records that the worker waits for other workers; ``place`` says where, as a value of ``Board.parked``.
+
+        The worker may continue once its ``Board.out`` is 0. It must read that and call ``unpark`` without releasing the
+        lock in between.
+        """
         self._board.roll_is_due[0] = 1
         self._board.parked[worker] = place
 
@@ -39,7 +43,7 @@ class Roll:
         self._board.parked[worker] = NOT_PARKED
 
     def mark(self, worker: int, presence: int) -> None:
-        """Records that the worker is PRESENT, AWAY or LEFT."""
+        """Records that the worker runs (PRESENT), has died and will be replaced (AWAY), or has ended (LEFT)."""
         self._board.roll_is_due[0] = 1
         self._gone[worker] = presence
 
@@ -52,11 +56,13 @@ class Roll:
         board = self._board
         if not board.roll_is_due[0]:
             return
-        # Read this first: the launcher may unpark a dead worker without the lock, and the next holder must see that.
+        # Read this first: the launcher may reset a dead worker's ``parked`` without the lock, and the next holder of
+        # the lock must then recompute ``out``.
         is_any_parked = any(is_parked(board.parked[worker]) for worker in range(board.width))
         now = who_is_out(board)
         changed = [worker for worker, is_out in enumerate(now) if is_out != bool(board.out[worker])]
-        # Let workers in first: the worker whose change has freed them keeps the next step open until it is out.
+        # Add workers to the step before removing any. Otherwise the step could close in between, without the added
+        # workers.
         for worker in changed:
             if not now[worker]:
                 board.out[worker] = 0

@@ -36,7 +36,7 @@ def page_up(size_bytes: int) -> int:
 
 def create(name: str, size_bytes: int, by_place: Stripes = (), places: int = 0) -> int:
     """Creates shared memory of zeros and returns its file descriptor. ``by_place``: ranges with an area for each
-    worker, of which only the first ``places`` areas are reserved.
+    worker. Only the areas of the first ``places`` workers are reserved.
 
     Raises HostError if the host has too little memory. Without the reservation, a later write would end the process by
     SIGBUS.
@@ -103,13 +103,13 @@ def attach(fd: int) -> memoryview:
 
 
 def map_aligned(fd: int, size_bytes: int, offset: int = 0, kind: int | None = None) -> memoryview:
-    """Maps a file from ``offset`` on at a multiple of HUGE_PAGE, as ``enlarge`` needs. ``kind``: MAP_PRIVATE; None:
-    MAP_SHARED. Raises OSError.
+    """Maps a file from ``offset`` on, at an address that is a multiple of HUGE_PAGE, as ``enlarge`` needs. ``kind``:
+    MAP_PRIVATE, or None for MAP_SHARED. Raises OSError.
 
     Maps the file over a part of a larger mapping. Python unmaps both when the last view of the mapping is gone. A
     weakref callback would unmap too early, before destructors that may still write to the memory.
     """
-    # Not MAP_PRIVATE, which would count towards this process's limit of data memory (ulimit -d).
+    # Use MAP_SHARED, since MAP_PRIVATE would count towards this process's limit of data memory (ulimit -d).
     room = mmap.mmap(-1, size_bytes + HUGE_PAGE, flags=mmap.MAP_SHARED | mmap.MAP_ANONYMOUS | _MAP_NORESERVE)
     start = address(room)
     aligned = -(-start // HUGE_PAGE) * HUGE_PAGE

@@ -55,14 +55,14 @@ class Spec(msgspec.Struct, frozen=True):
     optimizer: str
     whole: bool  # True if no parameter may be divided among processes
     settings: bytes  # the optimizer's encoded hyper-parameters
-    settings_bytes: int  # room for ``settings``, which may become longer
+    settings_bytes: int  # bytes reserved for the encoded hyper-parameters, which may grow
     state: tuple[StateItem, ...]
     workers: int  # the most workers that the run may ever have
     servers: int  # the most parameter servers that the run may ever have
-    parts: int = 0  # into how many fixed parts the parameters are divided; 0: each step divides them again
+    parts: int = 0  # number of fixed shards of the parameters in asynchronous training; 0: each step divides them anew
     damping: bool = False  # True: divide the learning rate by a gradient's staleness
     compensate: float = 0.0  # the factor of delay compensation for stale gradients; 0: off
-    shares: int = 0  # the most workers or servers that can update a share of the parameters each
+    shares: int = 0  # the most workers or servers among which the update of the parameters can be divided
     hosts: int = 1  # number of hosts with parameter servers
     stamps: bool = False  # True: record which step last changed each row of an embedding table
     together: bool = False  # True if one process updates all parameters in one call
@@ -82,7 +82,8 @@ class Spec(msgspec.Struct, frozen=True):
         return grid(sizes, shares, most=BLOCK_VALUES, whole=self.whole, grains=grains, tables=tables)
 
     def cut(self, parts: int) -> tuple[tuple[Piece, ...], ...]:
-        """Divides the parameters into ``parts`` shares. If ``self.together``, the first has all parameters."""
+        """Divides the parameters into ``parts`` shards. If one process must update them all, the first shard has
+        all."""
         return (self.blocks, *[()] * (parts - 1)) if self.together else deal(self.blocks, parts)
 
 
@@ -135,7 +136,7 @@ def size_bytes(spec: Spec) -> int:
 
 
 def span_of_parameters(spec: Spec) -> tuple[int, int]:
-    """Returns the bytes [start, stop) of this shared memory that have the parameters."""
+    """Returns the byte range [start, stop) of the parameters in an optimizer's shared memory."""
     start = Layout(spec).params
     return start, start + spec.table.offsets_bytes()[""]
 
@@ -172,24 +173,26 @@ class ExchangeMemory:
 
         self.pushed = column()  # each worker's last step for which its gradient is complete
         self.stepped = column(spec.workers + spec.servers)  # the last step that each worker or server has applied
-        self.asked = column()  # the last gradient norm that each worker has requested (``rounds.NORMS``)
-        self.answered = column()  # the last gradient norm for which each worker has computed its share
+        self.asked = column()  # number of the last gradient norm that each worker has requested (``rounds.NORMS``)
+        self.answered = column()  # number of the last gradient norm for which each worker has computed its shard's term
         self._loads_at = place
         self.loads: log.Words = column(1)  # number of checkpoints loaded into this memory
         self.since = column()  # the first step or log entry that includes each worker's current process
-        self.attached = column()  # how often each worker had died when its current process attached
+        self.attached = column()  # each worker's count of deaths when its current process mapped this memory
         self.crew = column(1)  # number of servers that applied the last step
-        self.ready = column()  # number of buckets of each worker's next gradient that are in its slot
-        # ``offered``, ``brought``: used if a host's workers send one averaged gradient (protocol/hosts/host_pushes.py).
+        self.ready = column()  # how many buckets of each worker's next gradient are in shared memory already
+        # Used if a host's workers send one averaged gradient (protocol/hosts/host_pushes.py). ``offered``: whether each
+        # worker's gradient is ready for that. ``brought``: the version of the parameters that its host was sent.
         self.offered = column()
         self.brought = column()
-        # The last request for parameters or state from remote servers, then the last request that each has answered.
+        # ID of the last request for the remote servers' values, then for each server the last ID that it has answered.
         self.fetched = column(1 + spec.servers)
         self.stages = column()  # state of each worker's last all-reduce on its device: ``Attempt.word``
-        self.early = column()  # what each worker has averaged during backward: protocol/early_averages.py
-        self.held = column()  # 1 + the last step in the parameters on each worker's device, or in its mirror; 0: none
-        # Three values: the number of failed all-reduces, 1 + the last step in the shared parameters, and 1 + the step
-        # whose parameters another worker waits for.
+        self.early = column()  # status of each worker's all-reduce during backward (protocol/early_averages.py)
+        # For each worker: 1 + the step of the parameters on its device, or in its host's replica; 0 if it has none.
+        self.held = column()
+        # Three values: the number of failed all-reduces; 1 + the step of the parameters in shared memory; 1 + the step
+        # whose parameters a worker waits for.
         self.versions = column(3)
         entries = ordered(memoryview(memory)[layout.log : layout.state].cast("Q"))
         self.log = log.Log(entries[: layout.log_words], spec.workers)
@@ -222,7 +225,7 @@ class ExchangeMemory:
     # --- what workers have sent with their last gradients ---
 
     def data_position(self, worker: int, last: int = NEVER) -> tuple[int, int]:
-        """Returns a worker's position in its data, at its last gradient with a number up to ``last``."""
+        """Returns (ID of the epoch, batches read) as of the worker's last gradient, or step ``last`` if earlier."""
         return self.slots[worker].place(min(self.pushed[worker], last))
 
     def losses(self, workers: Sequence[int]) -> list[tuple[float, float, int]]:
@@ -230,12 +233,12 @@ class ExchangeMemory:
         return [(*self.slots[w].loss(self.pushed[w]), self.slots[w].steps(self.pushed[w])) for w in workers]
 
     def requests(self, workers: Sequence[int]) -> int:
-        """Returns the highest ``Push.then`` of these workers: whether to continue, save a checkpoint, or stop."""
+        """Returns the strongest request that these workers sent with their gradients: continue, checkpoint, or stop."""
         return max(self.slots[w].then(self.pushed[w]) for w in workers)
 
     @staticmethod
     def private(spec: Spec) -> ExchangeMemory:
-        """Returns memory with the same layout that only this process has. Raises OSError."""
+        """Returns an optimizer's memory with the usual layout, but not shared with any process. Raises OSError."""
         return ExchangeMemory(segment.own(size_bytes(spec)), spec)
 
     def parameter_bytes(self) -> memoryview[int]:
@@ -246,11 +249,11 @@ class ExchangeMemory:
         return carve(self._memory, torch.uint8, self._layout.state, self._layout.plan.size_bytes)
 
     def tell_ready(self, worker: int, number: int, count: int) -> None:
-        """Announces that the first ``count`` buckets of the worker's gradient for step ``number`` are in its slot."""
+        """Announces that the first ``count`` buckets of the worker's gradient for step ``number`` are written."""
         self.tell_word(self.ready, worker, number << _COUNT_BITS | count)
 
     def count_ready(self, worker: int, number: int) -> int:
-        """Returns how many buckets of the worker's gradient for step ``number`` are in its slot, as announced."""
+        """Returns how many buckets of its gradient for step ``number`` the worker has announced as written."""
         word = self.ready[worker]
         return word & (1 << _COUNT_BITS) - 1 if word >> _COUNT_BITS == number else 0
 
@@ -293,7 +296,7 @@ class ExchangeMemory:
                         pinned.append(start + first)
                 except RuntimeError:
                     _clear_error(device)
-        # Otherwise CUDA would copy to and from the old pages if other memory is mapped at these addresses later.
+        # Unpin at the end. Otherwise CUDA would use the old pages if other memory is mapped at these addresses later.
         weakref.finalize(self, _unpin, pinned, device).atexit = False
 
 

@@ -29,7 +29,7 @@ class StopAccounts:
     samples = _cell(1)
     steps = _cell(2)  # sum of all workers' steps since the start of training
     looks_without_gain = _cell(3)
-    looked = _cell(6)  # epoch << 32 | step of the last check of the loss
+    looked = _cell(6)  # when the loss was last checked, encoded as epoch << 32 | step
     found = _cell(7)  # 1 if the last check of the loss ends training
 
     def words(self) -> list[int]:

@@ -24,7 +24,7 @@ from paceline.protocol.sum_members import SumCall
 
 MOST_BYTES = 1 << 16  # the most bytes that a worker can add in one call
 _TEXT_BYTES = 256
-_LINE = 16  # number of words for each worker
+_LINE = 16  # number of 64-bit words that describe each worker's last call
 _CALLED, _PLACE, _EPOCH, _TRAINS, _INTEGERS, _OTHERS, _SINCE, _DEATHS, _TEXT = range(9)
 
 
@@ -63,13 +63,13 @@ class Numbers:
 
     @staticmethod
     def of(data: bytes | memoryview, integers: int, others: int) -> Numbers:
-        """Copies the numbers from ``data``, which has this many ``integers``, then ``others``."""
+        """Copies the numbers out of ``data``, which holds ``integers`` int64 values, then ``others`` float64 values."""
         whole = np.frombuffer(data, np.int64, integers)
         return Numbers(whole.copy(), np.frombuffer(data, np.float64, others, 8 * integers).copy())
 
 
 class SumsMemory:
-    """The shared memory of ``run.sum``, mapped into this process. ``workers``: the most that the run may have."""
+    """The shared memory of ``run.sum``, mapped into this process. ``workers``: the run's maximum number of workers."""
 
     def __init__(self, memory: Memory, workers: int) -> None:
         data = memoryview(memory)
@@ -79,7 +79,7 @@ class SumsMemory:
         self._texts = [data[texts + worker * _TEXT_BYTES :][:_TEXT_BYTES] for worker in range(workers)]
         slots, totals = _starts(workers)
         self._slots = [data[slots + worker * MOST_BYTES :][:MOST_BYTES] for worker in range(workers)]
-        # The last two results of ``run.sum``: (the file's size and each worker's last finished call, the result).
+        # Two buffers for results. Each is (size of the results file and each worker's last finished call, the sum).
         starts = (totals, totals + _total_bytes(workers))
         self._totals = [(words[start // 8 :][: 1 + workers], data[start + 8 * (1 + workers) :]) for start in starts]
 
@@ -130,7 +130,7 @@ class SumsMemory:
     def numbers(self, worker: int) -> Numbers:
         return self._read(self._slots[worker], worker)
 
-    # --- newcomers ---
+    # --- workers that join a running job ---
 
     def since(self, worker: int, deaths: int) -> int | None:
         """Returns the first epoch whose ``run.sum`` calls include the worker; None if not set since its last death."""
@@ -138,7 +138,8 @@ class SumsMemory:
         return line[_SINCE] if line[_DEATHS] == deaths else None
 
     def set_since(self, worker: int, deaths: int, epoch: int) -> None:
-        """Sets the epoch that ``since`` returns until the worker dies again. Call this method under the run's lock."""
+        """Sets the first epoch whose ``run.sum`` calls include the worker, valid until the worker dies again. Call this
+        method under the run's lock."""
         self._lines[worker][_SINCE], self._lines[worker][_DEATHS] = epoch, deaths
 
     # --- totals ---
@@ -165,7 +166,7 @@ def size_bytes(workers: int) -> int:
 
 
 def by_place(workers: int) -> tuple[tuple[int, int, int], ...]:
-    """Returns the range of the memory in which each worker has an area of its own (``segment.Stripes``)."""
+    """Returns the range of the memory that has an area for each worker: (offset, bytes of an area, number of areas)."""
     return ((_starts(workers)[0], MOST_BYTES, workers),)
 
 

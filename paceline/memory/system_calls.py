@@ -41,8 +41,8 @@ def last_error() -> OSError:
 
 
 def memfd_create(name: str) -> int:
-    """Creates an empty file in memory, which ends with its last descriptor and mapping. Returns its descriptor, which
-    programs that this process starts do not inherit. ``name`` appears in /proc only."""
+    """Creates an empty in-memory file, which is freed with its last descriptor and mapping. Returns its descriptor,
+    which programs that this process starts do not inherit. ``name`` appears only in /proc."""
     flags = _MFD_CLOEXEC | _MFD_ALLOW_SEALING
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, flags)
@@ -57,8 +57,8 @@ def seal_size(memfd: int) -> None:
 
 
 def reserve(file: int, start: int, size_bytes: int) -> None:
-    """Takes space on the disk for a part of a file, also beyond its end. Keeps the file's size. Raises OSError, for
-    example on file systems that cannot do that."""
+    """Allocates disk space for a range of a file, even beyond its end, without changing the file's size. Raises
+    OSError, for example on file systems that do not support this."""
     check(libc().fallocate(file, _FALLOC_FL_KEEP_SIZE, start, size_bytes))
 
 

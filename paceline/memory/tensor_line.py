@@ -26,18 +26,21 @@ class TensorNote(msgspec.Struct, frozen=True, array_like=True):
     parts: int  # number of micro-batches in the batch
     trains: bool = True  # forward pass: True if a backward pass follows
     seed: int = 0  # forward pass: random seed; 0: none
-    modes: dict[tuple[int, str], bool | int | float | str | None] = {}  # (index of the module, attribute) -> new value
-    dropped: tuple[int, ...] = ()  # earlier forward passes that will have no backward pass
+    # module attributes that have changed: (index of the module, attribute) -> new value
+    modes: dict[tuple[int, str], bool | int | float | str | None] = {}
+    dropped: tuple[int, ...] = ()  # IDs of earlier forward passes that will have no backward pass
     fresh: bytes = b""  # backward pass: a byte for each parameter, 1 if the script has reset the gradient
     got: bytes = b""  # backward pass: a byte for each parameter, 1 if the parameter has a gradient
     failure: str = ""  # traceback of the stage that has failed
-    order: str = ""  # a command to the receiver, in place of a forward or backward pass
-    told: bytes = b""  # argument of the command ``order``
+    order: str = ""  # name of a command that the receiver runs instead of a forward or backward pass
+    told: bytes = b""  # the encoded argument of the command named in ``order``
     after: int = -1  # the step that the receiver must finish before it runs the command
     wanted: bytes = b""  # forward pass: a byte for each input tensor, 1 if the tensor needs a gradient
     autocast: str = ""  # forward pass: dtype of ``torch.autocast``, or ""
-    used: bytes = b""  # forward pass: a byte for each layer of all stages, 0 if the model leaves it out; b"": uses all
-    tensors: tuple[tuple[str, tuple[int, ...], int], ...] = ()  # dtype, shape, offset in the shared memory
+    # Forward pass: a byte for each layer of all stages, 0 if the model skips the layer. Empty if all layers are used.
+    used: bytes = b""
+    # for each tensor: dtype, shape, offset in the shared memory
+    tensors: tuple[tuple[str, tuple[int, ...], int], ...] = ()
 
 
 class _Lane:
@@ -73,7 +76,7 @@ class _Lane:
 
 
 class TensorLine:
-    """One end of the connection between two neighbouring stages. Both ends close when either process ends."""
+    """One end of the connection between two neighbouring pipeline stages. Both ends close when either process ends."""
 
     def __init__(self, sock: socket.socket, out: _Lane, into: _Lane) -> None:
         self._socket, self._out, self._into = sock, out, into

@@ -17,10 +17,12 @@ if TYPE_CHECKING:
 # Positions of words in a gradient's header. A slot has two headers, for odd and even steps: a fast worker may write the
 # next step's header before a slow worker has read the last step's. No worker can be two steps ahead.
 _NUMBER, _WEIGHT, _LOSS, _SAMPLES, _THEN, _STEPS, _CREW, _AVERAGED_IN, _FACTOR, _MIRRORED = range(10)
-# Positions of the words after the two headers: hyper-parameters, norm, positions in the data, edits.
+# Positions of the words after the two headers: hyper-parameters, norm, positions in the data, and the steps before
+# which the script changed parameters itself.
 _SETTINGS, _NORM, _POSITIONS, _EDITS = 20, 22, 23, 29
 HEADER_WORDS = 32
-_DOUBLINGS = 56  # the word _STEPS has the number of steps in the bits below this one
+# the header word _STEPS has the number of local steps in this many low bits; above them is ``Board.doublings``
+_DOUBLINGS = 56
 
 
 def _header(number: int) -> int:
@@ -33,7 +35,7 @@ def _integer(word: int) -> Callable[[Slot, int], int]:
 
 
 class GradientSlot:
-    """Slot ``number`` of an optimizer's shared memory: a gradient, and its weight in the average."""
+    """One gradient and its weight in the average, in area ``number`` of an optimizer's shared memory."""
 
     def __init__(self, memory: Memory, number: int, layout: Layout, spec: Spec) -> None:
         count, self._table = len(spec.table.entries), spec.table
@@ -47,7 +49,7 @@ class GradientSlot:
             for param, place in layout.rows.items()
         }
         self.gradient = carve_vectors(whole, layout.gradient, spec.table.sizes)  # flat vectors, padded with zeros
-        # 1 for each block of the float32 vector that is known to be zero (params/gradients.c).
+        # A flag for each block of the float32 gradient: 1 if the block is known to be zero (params/gradients.c).
         self.is_zero = carve(whole, torch.uint8, layout.is_zero, layout.zero_flags)
 
     def weight(self, number: int) -> float:
@@ -57,7 +59,8 @@ class GradientSlot:
         self._floats[_header(number) + _WEIGHT] = weight
 
     def parts(self) -> Iterator[torch.Tensor]:
-        """Yields views of all that the gradient consists of. The size of each follows from the values before it."""
+        """Yields views of the gradient's mask, dense values and sparse rows. A receiver can fill them in order, since
+        each view's size follows from the values in the earlier ones."""
         yield torch.frombuffer(self.mask, dtype=torch.uint8)
         for vector, size in self._table.dense_sizes.items():
             yield self.gradient[vector][:size]
@@ -91,11 +94,11 @@ class Slot(GradientSlot):
     # --- the header of the gradient for step ``number``, the worker's last or second to last ---
 
     then = _integer(_THEN)  # the worker's request to continue, save a checkpoint or stop after the step
-    # Which servers apply the step (protocol/crew.py). Only the step's lowest-ranked worker has the valid value.
+    # Encodes which servers apply the step (protocol/crew.py). Only the value of the step's lowest rank is valid.
     crew = _integer(_CREW)
 
     def steps(self, number: int) -> int:
-        """Returns the number of local steps that the gradient stands for."""
+        """Returns how many local optimizer steps the worker's gradient for step ``number`` combines."""
         return self._words[_header(number) + _STEPS] & (1 << _DOUBLINGS) - 1
 
     def doublings(self, number: int) -> int:
@@ -104,15 +107,16 @@ class Slot(GradientSlot):
         return self._words[_header(number) + _STEPS] >> _DOUBLINGS
 
     def withdraw(self, number: int) -> int:
-        """Removes the worker's gradient from ``number``, its last step. Returns the step of the one before, or 0."""
+        """Removes the worker's gradient from step ``number``, its last step. Returns the step of its previous gradient,
+        or 0."""
         if self.pushed_in(number):
             self._words[_header(number) + _NUMBER] = 0
         steps = self._words[_POSITIONS], self._words[_POSITIONS + 3]
         return max((step for step in steps if step < number), default=0)
 
     def forget_after(self, number: int) -> None:
-        """Removes the positions in the data of gradients after step ``number``, which no step has used. ``withdraw``
-        would take such a gradient for the one before the next, and its batches would count as trained on."""
+        """Forgets the data positions that were stored with gradients after step ``number``, which no step has used.
+        Otherwise ``withdraw`` could return such a gradient's step, and its batches would count as trained on."""
         for start in (_POSITIONS, _POSITIONS + 3):
             if self._words[start] > number:
                 self._words[start] = 0
@@ -129,7 +133,7 @@ class Slot(GradientSlot):
         return self._words[_header(number) + _NUMBER] == number
 
     def write_pushed_in(self, number: int) -> None:
-        """Records that step ``number``, the last before a resumed checkpoint, included this worker's gradient."""
+        """Records that step ``number``, at which the resumed checkpoint was saved, included this worker's gradient."""
         self._words[_header(number) + _NUMBER] = number
 
     def loss(self, number: int) -> tuple[float, float]:
@@ -137,7 +141,8 @@ class Slot(GradientSlot):
         return self._floats[_header(number) + _LOSS], self._floats[_header(number) + _SAMPLES]
 
     def factor(self, number: int) -> float:
-        """Returns the factor of gradient clipping, by which the slot's readers multiply the gradient."""
+        """Returns the gradient clipping factor. The stored gradient is unclipped: readers multiply it by this
+        factor."""
         return self._floats[_header(number) + _FACTOR] or 1.0
 
     def has_known_norm(self, number: int) -> bool:
@@ -149,8 +154,8 @@ class Slot(GradientSlot):
         self._floats[_header(number) + _FACTOR] = factor or 0.0
 
     def lies_in(self, number: int) -> int | None:
-        """Returns the worker in whose slot this worker's gradient is averaged with other gradients. Returns None if
-        this worker's gradient is in its own slot."""
+        """Returns the worker that stores the average which includes this worker's gradient. Returns None if the
+        gradient was not averaged on its host, and is in this worker's own slot."""
         worker = self._words[_header(number) + _AVERAGED_IN]
         return worker - 1 if worker else None
 
@@ -196,7 +201,7 @@ class Slot(GradientSlot):
                 return self._words[start + 1], self._words[start + 2]
         return (0, 0)
 
-    # --- the last norm, and the optimizer's encoded hyper-parameters ---
+    # --- the worker's term of the last gradient norm, and the optimizer's encoded hyper-parameters ---
 
     @property
     def norm_term(self) -> float:
@@ -226,7 +231,7 @@ class Edits:
     ``mask`` has a byte for each parameter, 1 if it was changed. ``values`` are flat vectors with the new values."""
 
     def __init__(self, memory: Memory, start: int, words: memoryview[int], layout: Layout, spec: Spec) -> None:
-        """``words``: a view of the one word in which ``publish`` stores the step's number."""
+        """``words``: a view of the one shared integer in which ``publish`` stores the step's number."""
         self._words, self._table = words, spec.table
         self.mask = memoryview(memory)[start : start + len(spec.table.entries)]
         self.values = carve_vectors(memory, start + layout.edited, spec.table.dense_sizes)
@@ -254,7 +259,8 @@ class Edits:
 
 
 def carve_vectors(memory: Memory, start: int, sizes: dict[str, int]) -> dict[str, torch.Tensor]:
-    """Returns a flat tensor for each of a ``TensorTable``'s ``sizes``: views of ``memory`` from byte ``start`` on."""
+    """Returns flat tensors that are views of ``memory``, from byte ``start`` on. ``sizes``: the number of values of
+    each, by name, as in ``TensorTable.sizes``."""
     places = lay_out(sizes)
     return {key: carve(memory, vector_dtype(key), start + places[key], size) for key, size in sizes.items()}
 

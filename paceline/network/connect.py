@@ -1,4 +1,4 @@
-"""Connects to a listening process on another host, and repeats that until it succeeds."""
+"""Connects to a listening process on another host, and retries until that succeeds or times out."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from paceline.protocol.hosts.link_session import SESSION_BYTES, Hello, Peer, Ref
 def connect(end: LinkSettings, address: tuple[str, int], timeout_s: float = 60.0, fix: str = "") -> Link:
     """Connects to the process that listens at ``address``, and returns when both sides have identified themselves.
 
-    Tries again until ``timeout_s``, so either side may start first. Errors that would not change (another job key,
-    another version) are raised at once. If the peer leaves again at once, the link has ended when it is returned.
-    Raises HostError; ``fix``: advice for the user in this error.
+    Retries until ``timeout_s``, so either side may start first. Permanent errors (another job key, another version) are
+    raised at once. If the peer disconnects immediately, the returned link may have ended already. Raises HostError;
+    ``fix``: advice for the user in this error.
     """
     session = secrets.token_bytes(SESSION_BYTES)
     attempt = 0

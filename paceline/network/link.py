@@ -1,5 +1,6 @@
-"""A link: a session with one peer over TCP that survives broken connections (rules:
-``protocol/hosts/link_session.py``).
+"""A *link*: a session with one peer over TCP that survives broken connections.
+
+``protocol/hosts/link_session.py`` has the rules.
 
     caller -> send() -> window -> writing thread -> socket ~~~~~> socket -> reading thread -> place(), sink()
                   |       ^                          ^                            |
@@ -61,7 +62,7 @@ from paceline.protocol.hosts.link_session import (
 
 logger = logging.getLogger(__name__)
 
-GREETING_S = 5.0  # time limit for the handshake
+GREETING_S = 5.0  # time limit for the handshake on a new connection, in seconds
 _CLOSED = "this process has closed the connection"
 
 _encoder = msgspec.msgpack.Encoder()
@@ -99,7 +100,7 @@ class Link:
         self._incoming = Incoming()
         self._pulse = Heartbeat(patience, end.clock())
         self._connection: Connection | None = None
-        # New TCP connections, until the peer has opened both: UP or DOWN -> (number of the attempt, socket).
+        # The peer's new TCP connections, kept until it has opened both: direction -> (number of the attempt, socket).
         self._offers: dict[int, tuple[int, socket.socket]] = {}
         self._pending: Connection | None = None  # a new connection that the reading thread does not use yet
         self._why_cut = ""
@@ -216,7 +217,8 @@ class Link:
         return self._incoming.received
 
     def offer(self, sock: socket.socket, hello: Hello) -> None:
-        """Called with each of the two TCP connections that a peer opens. The link uses them once it has both."""
+        """Takes one of the two TCP connections (one per direction) that a peer opens. The link uses them once it has
+        both."""
         closed: list[socket.socket | Connection] = []
         cut = None
         with self._changed:
@@ -241,7 +243,7 @@ class Link:
             self._cut(cut, "the peer has connected again")
 
     def _take_offers(self) -> list[socket.socket]:
-        """Removes and returns the TCP connections that ``offer`` has kept, UP first. The caller owns them."""
+        """Removes and returns the peer's new, still unused TCP connections, UP first. The caller must close them."""
         offers, self._offers = self._offers, {}
         return [offers[lane][1] for lane in (UP, DOWN) if lane in offers]
 
@@ -256,7 +258,7 @@ class Link:
     def _read_forever(self) -> None:
         try:
             reason = self._read_sessions()
-        except Exception as error:  # log every error, since this function has no caller that could
+        except Exception as error:  # this is the top of a thread, so no caller could report the error
             logger.exception("the link to %s", self.peer)
             reason = f"internal error in this process: {type(error).__name__}: {error}"
         with self._changed:
@@ -312,7 +314,7 @@ class Link:
         with self._changed:
             if self._outgoing.acknowledge(header.acknowledged):
                 self._changed.notify_all()
-                if self._closing:  # the last acknowledgement lets the writing thread send BYE, which ends the session
+                if self._closing:  # the writing thread waits for the last acknowledgement to send the closing frame
                     self._has_work.notify()
             # Count the message before the application gets it, so that an immediate answer also acknowledges it.
             if received is not None:

@@ -1,4 +1,4 @@
-"""The settings of a process's links, and the events that links report."""
+"""The settings of a process's connections to other hosts (*links*), and the events that these links report."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class LinkClosed:
 
 
 Event = PeerConnected | Received | Disconnected | Reconnected | LinkClosed
-# (link, message, size of its payload) -> memory for the payload, or None to refuse it
+# Type of a callback: (link, message, payload size in bytes) -> buffer to receive the payload, or None to refuse it.
 PlacePayload: TypeAlias = Callable[["Link", Any, int], memoryview | None]
 
 

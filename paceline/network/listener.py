@@ -1,4 +1,4 @@
-"""Accepts connections from peers, and limits the cost of connections from strangers.
+"""Accepts connections from peers, and limits the resources that unauthenticated connections can use.
 
 One thread accepts all connections. At most 64 may be in the handshake, each for 5 seconds and 64 KiB. If more arrive,
 the oldest is closed. So a flood of silent connections cannot lock out a peer, whose handshake takes milliseconds.
@@ -57,7 +57,7 @@ class _HalfOpen:
 
 
 class Listener:
-    """Accepts links at a port, in its own thread. Accepted links stay open when the listener is closed."""
+    """Accepts peers' connections at a port, in its own thread. Accepted links stay open when the listener is closed."""
 
     def __init__(
         self,
@@ -68,7 +68,8 @@ class Listener:
         *,
         shared: bool = False,
     ) -> None:
-        """Listens at a port (0: any free port). ``shared``: it was reserved with ``hold``. Raises HostError."""
+        """Listens at ``port`` (0: any free port). ``shared``: True if ``hold`` has reserved the port. Raises
+        HostError."""
         self._end = end
         self._on_refused = on_refused
         self._refusals = Refusals()
@@ -94,10 +95,11 @@ class Listener:
 
     def close_all(self, timeout_s: float = 5.0) -> None:
         """Stops listening, and closes all links that this listener has accepted."""
-        for link in list(self._links.values()):  # links first: broken ones need the open port to reconnect
+        # close links before the port: a broken link needs the port to reconnect
+        for link in list(self._links.values()):
             link.close(timeout_s)
         self.close()
-        for link in self._links.values():  # links that were accepted during the loop above
+        for link in self._links.values():  # close the links that were accepted in the meantime
             link.close(timeout_s)
 
     def _serve(self) -> None:
@@ -130,13 +132,14 @@ class Listener:
             if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
                 if self._half_open:
                     self._drop_oldest("this process has too many open files")
-                self._stopping.wait(0.1)  # the connection is still pending, and would wake this thread again at once
+                # pause, since the connection is still pending and would wake this thread again at once
+                self._stopping.wait(0.1)
             return
         if len(self._half_open) >= MAX_HALF_OPEN:
             self._drop_oldest(f"more than {MAX_HALF_OPEN} unfinished handshakes at once")
         sock.setblocking(False)
         if self._end.credentials is not None:
-            # Start TLS only when the client has sent data. A client that sends nothing then costs half as much time.
+            # Start TLS only when the client has sent data. This halves the time that a silent client costs this thread.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, _TLS_BEGINS_BYTES)
         half = _HalfOpen(sock, f"{host}:{port}", self._end.clock() + GREETING_S)
         half.handshake = self._handshake(half)
@@ -209,7 +212,7 @@ class Listener:
             self._on_refused(f"refused {half.address}: {reason}")
         with suppress(OSError):
             if answer:
-                half.sock.settimeout(0.1)  # short is enough: the answer fits into the kernel's send buffer
+                half.sock.settimeout(0.1)  # a short timeout is enough: the answer fits into the kernel's send buffer
                 half.sock.sendall(greeting.encode(Refused(reason[:1000])))
             # Read what the peer has sent before closing the socket. Unread data would make close() send a TCP reset,
             # and the peer might then lose the answer.

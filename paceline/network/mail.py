@@ -29,17 +29,17 @@ from paceline.protocol.messages import Number
 
 T = TypeVar("T")
 
-# A killed process is noticed within 6 s, a host without network within 35 s. The limit of 30 s is for live processes:
-# while C code parses a large file, no Python thread can send a heartbeat.
+# With these timeouts, a killed peer is noticed within 6 s, and a host without network within 35 s. A peer may be silent
+# for 30 s because no Python thread can send a heartbeat while C code holds the GIL, as when parsing a large file.
 PATIENCE = LinkLimits(heartbeat_s=0.5, silence_s=30.0, give_up_s=5.0)
 PIECE_BYTES = 2 * 2**20
-# tensors up to this size are copied into a shared message, which is faster than a message each
+# Tensors of up to this many bytes are batched into one message, which is faster than a message for each.
 LETTER_BYTES = 128 * 1024
 # Limit in bytes for received tensors that this process has not read yet. A peer may announce a wrong size.
 MOST_BYTES = 2**38
 
 SentState = list[tuple[nn.Parameter, dict[str, Any]]]  # each parameter with its optimizer state
-# (a nested dict without its tensors, {name of a tensor: (dtype, shape)})
+# Describes a nested dict that was sent: (the dict without its tensors, {name of a tensor: (dtype, shape)}).
 _Packed = tuple[Any, dict[str, tuple[str, tuple[Number, ...]]]]
 
 
@@ -60,7 +60,7 @@ def tensor_end(
 
 
 class Bundle(Generic[T]):
-    """Collects small tensors or messages, and sends them as one message, which is faster. ``send_items`` sends it."""
+    """Batches small tensors or messages into one message, which is faster. ``send_items`` sends a batch of items."""
 
     def __init__(self, send_items: Callable[[list[T]], Any]) -> None:
         self._send_items = send_items
@@ -123,7 +123,8 @@ def send_range(link: Link, what: str, tensor: torch.Tensor, first: int, end: int
 
 
 class Mail:
-    """Stores received messages and tensors until they are read. The link's thread calls ``place`` and ``sink``."""
+    """Stores received messages and tensors until they are read. The connection's reading thread calls ``place`` to get
+    a buffer for a payload, and ``sink`` with each event."""
 
     def __init__(self, most_bytes: int = MOST_BYTES) -> None:
         self._most_bytes = most_bytes
@@ -137,8 +138,8 @@ class Mail:
         self.received_bytes = 0
 
     def expect(self, what: str, tensor: torch.Tensor, on_piece: Callable[[], None] | None = None) -> None:
-        """Receives tensors named ``what`` directly into ``tensor``. Do not use it while the peer may send one. The
-        link's thread calls ``on_piece`` before it overwrites a part of the tensor."""
+        """Receives tensors named ``what`` directly into ``tensor``. Do not use ``tensor`` while the peer may be
+        sending. The link's thread calls ``on_piece`` before it overwrites a part of the tensor."""
         if tensor.numel():
             self._places[what], self._on_piece[what] = as_bytes(tensor), on_piece
 
@@ -147,7 +148,7 @@ class Mail:
         self._rooms[what] = as_bytes(tensor)
 
     def sink(self, event: Event) -> None:
-        """Queues an event. The message Took (a worker has applied a step) is passed to ``on_took`` at once instead."""
+        """Queues a link's event. A Took message (a worker has applied a step) goes to ``on_took`` at once instead."""
         if isinstance(event, Received) and isinstance(event.message, Took):
             self.on_took(event.message)
         else:
@@ -170,7 +171,7 @@ class Mail:
             room[:] = one.data
 
     def place(self, link: Link | None, message: Any, size_bytes: int) -> memoryview | None:
-        """Returns the memory for a piece of a tensor. Returns None if the piece is invalid or not expected."""
+        """Returns the buffer into which a chunk of a tensor is received; None if the chunk is invalid or unexpected."""
         if not isinstance(message, TensorPiece):
             return None
         room = self._places.get(message.what)
@@ -223,7 +224,8 @@ class Mail:
                 tensor.copy_(self.take(what, tensor.dtype, tensor.shape))
 
     def take_packed(self, prefix: str, told: Any) -> tuple[Any, Tensors]:
-        """Returns a received dict and its tensors. ``told``: the sender's description of both. Raises ConfigError."""
+        """Returns a received nested dict and its tensors. ``told``: the description that ``send_packed`` returned to
+        the sender. Raises ConfigError."""
         document, described = _validated(prefix, told)
         return document, {
             key: self.take(f"{prefix}/{place}", DTYPES[dtype], shape)
@@ -231,7 +233,8 @@ class Mail:
         }
 
     def take_states(self, prefix: str, told: Any, parameters: Sequence[nn.Parameter]) -> SentState:
-        """Returns a received optimizer state. ``told``: its description. Raises ConfigError if the two do not match."""
+        """Returns a received optimizer state. ``told``: the sender's description of it. Raises ConfigError if the state
+        does not match the description or ``parameters``."""
         return _by_parameter(prefix, *self.take_packed(prefix, told), parameters) if told else []
 
 

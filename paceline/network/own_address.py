@@ -1,4 +1,4 @@
-"""Chooses the address under which other hosts reach this machine, and says why."""
+"""Chooses the IP address at which other hosts can reach this machine, and gives the reason for the choice."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from paceline.errors import HostError
 
-# Bridges and tunnels of containers and virtual machines, which other hosts cannot reach.
+# Name prefixes of the network interfaces of containers and virtual machines, which other hosts cannot reach.
 _INNER = ("docker", "br-", "veth", "virbr", "cni", "flannel", "cali", "podman", "lxc", "vnet", "kube", "cilium")
 
 
@@ -25,7 +25,7 @@ class Interface:
 
 @dataclass(frozen=True)
 class Advertised:
-    """This host's address for other hosts. ``reason``: why it was chosen."""
+    """The IP address at which other hosts should connect to this machine. ``reason``: why this address was chosen."""
 
     address: str
     interface: str
@@ -35,10 +35,10 @@ class Advertised:
 def advertised(
     interfaces: Sequence[Interface], wanted: str | None = None, default_route: str | None = None
 ) -> Advertised:
-    """Returns the address for other hosts. Raises HostError if this machine has none that was ``wanted``.
+    """Chooses the IP address at which other hosts reach this machine. Raises HostError if none matches ``wanted``.
 
-    ``wanted`` is an interface's name, an address, or a network such as ``10.0.0.0/8``. By default the interface of the
-    default route is chosen, then the fastest one that is up, and of its addresses the first IPv4.
+    ``wanted`` is an interface's name, an address, or a network such as ``10.0.0.0/8``. Without it, the interface of the
+    default route is chosen, or else the fastest one that is up. IPv4 addresses are preferred.
     """
     found = [(one, address) for one in interfaces for address in sorted(one.addresses, key=_usefulness)]
     if wanted is not None:
@@ -117,7 +117,8 @@ def default_route(routes: str) -> str | None:
 
 
 def own_address(wanted: str | None) -> Advertised:
-    """Returns the address at which other hosts reach this machine. ``wanted``: see ``advertised``. Raises HostError."""
+    """Returns the address at which other hosts reach this machine. ``wanted``: an interface's name, an address or a
+    network; None chooses automatically. Raises HostError."""
     try:
         route = default_route(Path("/proc/net/route").read_text())
     except OSError:

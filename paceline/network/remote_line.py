@@ -1,5 +1,5 @@
-"""Sends tensors between two processes on different hosts. Has the interface of ``Line`` (``memory/tensor_line.py``),
-which connects processes on one host."""
+"""Sends tensors between two processes on different hosts. Has the interface of ``TensorLine``
+(``memory/tensor_line.py``), which connects processes on one host."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ Address = tuple[str, int]
 
 
 class LineMessage(msgspec.Struct, frozen=True, tag="said"):
-    """A message with tensors. Up to PIECE_BYTES of tensors are in the message's payload, each aligned to 16 bytes. More
-    are sent after this message, in ``LinePiece`` messages."""
+    """A message with tensors. If they have at most PIECE_BYTES in all, they are in its payload, each aligned to 16
+    bytes. Otherwise they follow in ``LinePiece`` messages."""
 
     note: TensorNote
 
@@ -46,7 +46,8 @@ class LinePiece(msgspec.Struct, frozen=True, tag="piece"):
 
 
 class RemoteLine:
-    """Exchanges tensors with one other process. The link's thread calls ``sink`` and ``place``."""
+    """Exchanges tensors with a process on another host. The connection's reading thread calls ``place`` to get a buffer
+    for a payload, and ``sink`` with each event."""
 
     def __init__(self) -> None:
         self._link: Link | None = None
@@ -61,8 +62,8 @@ class RemoteLine:
         self._joined.set()
 
     def send(self, note: TensorNote, tensors: Sequence[Tensor] = ()) -> None:
-        """Sends a message with tensors. Waits while too much is unacknowledged. Do not change the tensors
-        before the peer has answered. Raises Closed if the link has ended."""
+        """Sends a message with tensors. Blocks while too much data is unacknowledged. Do not change the tensors before
+        the peer has answered. Raises Closed if the link has ended."""
         self._joined.wait()  # waits until ``join`` has set ``self._link``
         assert self._link is not None
         tensors = [tensor.detach().contiguous() for tensor in tensors]
@@ -99,7 +100,7 @@ class RemoteLine:
 
     @property
     def has_more(self) -> bool:
-        return False  # callers need only ``fileno``, which select() reports as readable while messages wait
+        return False  # nothing is buffered unseen: select() reports ``fileno`` as readable while any message waits
 
     @property
     def peer_left(self) -> bool:
@@ -165,7 +166,7 @@ class Connector:
             if isinstance(event, PeerConnected):
                 line = lines[event.link] = accept(event.link.peer)
                 line.join(event.link)
-            if event.link in lines:  # ``lines`` has no link whose peer ``accept`` has refused
+            if event.link in lines:  # skip the links of peers that ``accept`` has refused
                 lines[event.link].sink(event)
 
         def place(link: Link, message: Any, size_bytes: int) -> memoryview | None:

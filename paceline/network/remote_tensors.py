@@ -1,4 +1,4 @@
-"""Tensors whose values another process has. They take no memory in this process.
+"""Placeholder tensors whose values are stored in another process. They take no memory in this process.
 
 An operation that reads such a tensor fetches its values first, and one that writes to it sends them back. So a script
 can save the model, print a norm or load other weights as usual, only more slowly.
@@ -39,7 +39,7 @@ class Asks(Protocol):
 
 @dataclass(frozen=True)
 class TensorHome:
-    """Access to one tensor in another process, and to its optimizer state."""
+    """Reads and writes one tensor that another process stores, and that tensor's optimizer state."""
 
     stages: Asks
     which: Which
@@ -81,7 +81,7 @@ class TensorHome:
 
 
 class RemoteTensor(Tensor):
-    """A tensor whose values ``home`` reads and writes in another process."""
+    """A placeholder for a tensor that another process stores. ``home`` fetches and writes back its values."""
 
     is_remote = True
 

@@ -17,12 +17,12 @@ from paceline.protocol.frame import FrameError
 
 UP, DOWN = 0, 1  # a link's two TCP connections: the process that connects writes on UP, and reads on DOWN
 AT_ONCE_BYTES = 160 * 1024  # ``Link.send`` leaves larger messages to the link's writing thread
-_COPIED_BYTES = 15 * 1024  # up to this much of a payload is sent in the same TLS record as the frame's header
+_COPIED_BYTES = 15 * 1024  # at most this many bytes of a payload are sent in the same TLS record as the frame's header
 _PIECE_BYTES = 256 * 1024  # the most bytes of a payload that one call writes; each call has a timeout
 _RECORD_BYTES = 16 * 1024  # the largest TLS record
 _WAKE_BYTES = 128 * 1024
-# The most TLS records under one key. RFC 8446 (5.5) allows 2^24.5 with AES-GCM. OpenSSL does not count them, and
-# ``ssl`` cannot request a new key.
+# The most TLS records that a connection sends under one key. RFC 8446 (5.5) allows 2^24.5 with AES-GCM. OpenSSL does
+# not count the records, and ``ssl`` cannot request a new key.
 MOST_RECORDS = 2**24
 
 
@@ -41,7 +41,8 @@ class OutLane:
         self._closed = False
 
     def takes_at_once(self, size_bytes: int) -> bool:
-        """True if ``write`` would not block for this many bytes. The kernel itself needs half of the send buffer."""
+        """True if writing this many bytes would not block. Counts on half of the send buffer; the kernel uses the
+        rest."""
         import fcntl  # not imported at the top of the file, since Windows has no fcntl
         import termios
 

@@ -1,4 +1,4 @@
-"""Shows a tensor as the bytes in which it is stored."""
+"""Gives access to a tensor's memory as raw bytes, for sending it or writing it to a file."""
 
 from __future__ import annotations
 
@@ -19,6 +19,6 @@ def as_bytes(tensor: Tensor) -> memoryview:
 
 
 def for_file(tensor: Tensor) -> safetensors.Tensor:
-    """Returns a tensor of any device as safetensors files hold it."""
+    """Converts a tensor on any device to the dtype name, shape and bytes that a safetensors file stores."""
     value = tensor.detach().cpu()
     return safetensors.Tensor(str(value.dtype).removeprefix("torch."), tuple(value.shape), as_bytes(value))

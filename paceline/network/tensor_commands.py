@@ -1,6 +1,6 @@
 """Commands that read or write tensors in another process.
 
-A ``Note`` message (``memory/tensor_line.py``) has the command in its field ``order``, and the argument in ``told``.
+A ``TensorNote`` (``memory/tensor_line.py``) has the command in its field ``order``, and the argument in ``told``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ SCALE = "scale"  # multiplies all gradients by a factor. Argument: the factor
 
 
 class Which(msgspec.Struct, frozen=True):
-    """Names a parameter or buffer, or the ``gradient`` of a parameter."""
+    """Names a parameter or buffer in a command. ``gradient``: True to refer to the parameter's gradient instead."""
 
     name: str
     gradient: bool = False

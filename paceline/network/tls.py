@@ -1,8 +1,8 @@
 """Derives mutual TLS 1.3 from a job key: processes with the key accept each other and refuse all others.
 
-The key determines an Ed25519 authority, the same in every process. Each process issues its own certificate under it. No
-certificate is requested or stored, and the system's trust store is not used. Clocks of hosts differ, so certificates
-are valid from 2020 to 2100. A job's key is of no use after the job.
+The key determines an Ed25519 certificate authority, the same in every process. Each process issues its own certificate
+under it. No certificate is requested or stored, and the system's trust store is not used. Certificates are valid from
+2020 to 2100, since the hosts' clocks differ. A job's key is of no use after the job.
 """
 
 from __future__ import annotations

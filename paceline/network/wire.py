@@ -19,14 +19,15 @@ import msgspec
 from paceline.protocol.frame import FrameError
 
 MAGIC = b"PCLK"
-MAX_BODY = 16 * 2**20  # a model with 40,000 parameter tensors is described in one message
+MAX_BODY = 16 * 2**20  # limit in bytes of an encoded message; enough to describe a model with 40,000 parameter tensors
 MAX_PAYLOAD = 16 * 2**20
 _HEADER = struct.Struct("<4sBBHIIQQQQI")
 _CRC_BYTES = 4
 HEADER_BYTES = _HEADER.size
-_COLUMNS = 509  # 8-byte words in a row of ``summed``; a prime, so that damage every 4 KiB is in different columns
-_FEW_ROWS = 4  # ``summed`` computes the plain CRC-32 of payloads with fewer rows
-_BUFFER_BYTES = 4096  # for headers and messages; a larger buffer would also copy more of the payload
+# the checksum adds up rows of this many 8-byte words; a prime, so that damage every 4 KiB hits different columns
+_COLUMNS = 509
+_FEW_ROWS = 4  # a payload with fewer rows than this (of _COLUMNS words each) gets a plain CRC-32 as its checksum
+_BUFFER_BYTES = 4096  # size of the read buffer for headers and messages; a larger one would copy more of each payload
 
 MESSAGE, PULSE, BYE = 1, 2, 3  # kinds of frames; a pulse is a heartbeat with an acknowledgement
 ANSWER, SUMMED = 1, 2  # a frame's flags. ANSWER: acknowledge it soon. SUMMED: its payload has a checksum.

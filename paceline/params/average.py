@@ -2,7 +2,7 @@
 
     g = sum over workers w of  (n_w / N) g_w,   n_w: samples of worker w,   N = sum of n_w
 
-Gradients are added in the order of ranks, so the result has the same bits however the parameters are divided. A single
+Gradients are added in rank order, so the result is bitwise the same however the parameters are sharded. A single
 gradient is not copied.
 """
 
@@ -26,8 +26,9 @@ Vectors = Mapping[str, torch.Tensor]
 
 
 class SlotGradient(Protocol):
-    """A worker's gradient in shared memory: flat vectors, and the row numbers of sparse gradients (params/rows.py).
-    It may also have ``is_zero``, the flags of ``gradients.c``."""
+    """A worker's gradient in shared memory: flat vectors, and the row numbers of sparse gradients (params/rows.py). An
+    optional attribute ``is_zero`` flags the blocks of values that are all zero.
+    """
 
     gradient: dict[str, torch.Tensor]
     rows: dict[int, torch.Tensor]
@@ -35,8 +36,9 @@ class SlotGradient(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Average:
-    """The gradients to average. ``shares``: their weights, which sum to one. ``factor``: multiplies the result.
-    ``computed_on`` and ``strength``: correct a stale gradient (``Shard.average_compensated``).
+    """A weighted mean of gradients that is not computed yet. ``shares``: the weights, which sum to one. ``factor``
+    scales the result. ``computed_on`` (the parameters that a stale gradient was computed on) and ``strength`` are for
+    delay compensation.
 
     With two hosts, a source may itself be the Average of one host's gradients.
     """
@@ -50,16 +52,18 @@ class Average:
 
 
 class Averaging:
-    """Averages gradients for ``pieces`` of the parameters: dense pieces, or one range of a table with sparse gradients.
-    ``whole``: gradients get the shapes of their parameters."""
+    """Averages gradients for slices of the parameters (``pieces``): dense slices, or one range of rows of a table with
+    sparse gradients. If ``whole``, gradients get the shapes of their parameters.
+    """
 
     def __init__(self, table: TensorTable, vectors: Vectors, pieces: Sequence[Piece], *, whole: bool) -> None:
         self._table, self._vectors, self._pieces, self._whole = table, vectors, pieces, whole
-        self._aliases: dict[int, tuple[Vectors, list[torch.Tensor]]] = {}  # id(vectors) -> vectors, views of pieces
+        # Cache: id(vectors) -> (vectors, a view of each parameter slice in them).
+        self._aliases: dict[int, tuple[Vectors, list[torch.Tensor]]] = {}
         self._unaveraged: dict[object, Unaveraged] = {}  # cache for ``unaveraged``; key: ids of the gradients
 
     def dense(self, average: Average) -> list[torch.Tensor]:
-        """Returns the averaged gradient of each piece. A single gradient is not copied."""
+        """Returns the averaged gradient of each parameter slice. A single gradient is not copied."""
         given = [
             self.dense(source) if isinstance(source, Average) else self.pieces_of(source.gradient)
             for source in average.sources
@@ -75,7 +79,7 @@ class Averaging:
         return [_mean(gradients, average.shares, average.factor) for gradients in zip(*given, strict=True)]
 
     def unaveraged(self, average: Average) -> Unaveraged:
-        """Like ``dense``, but does not compute the average: steps.c does that while it updates the parameters."""
+        """Returns the workers' gradients and weights for the C optimizer step (steps.c), which averages them itself."""
         hosts = [average]
         if any(isinstance(one, Average) for one in average.sources):
             hosts = [one if isinstance(one, Average) else Average([one], [1.0]) for one in average.sources]
@@ -96,7 +100,9 @@ class Averaging:
         return [is_zero[(self._table.entries[one.param].offset + one.start) // ALIGN :] for one in self._pieces]
 
     def pieces_of(self, vectors: Vectors) -> list[torch.Tensor]:
-        """Returns a view of each piece in ``vectors``: flat, or [rows, row length], or whole parameters."""
+        """Returns a view of each parameter slice in ``vectors``: flat, [rows, row length], or in the parameter's
+        shape.
+        """
         if id(vectors) not in self._aliases:
             pieces = [self._alias(piece, vectors) for piece in self._pieces]
             self._aliases[id(vectors)] = vectors, pieces  # keeps ``vectors`` alive, so its id stays unique
@@ -111,7 +117,7 @@ class Averaging:
         return values.as_strided(entry.shape, entry.stride, values.storage_offset()) if self._whole else values
 
     def rows(self, average: Average) -> Rows:
-        """Returns the averaged sparse gradient for ``pieces``, which must be one range of rows, numbered from 0."""
+        """Returns the averaged sparse gradient of this object's single range of rows, renumbered from 0."""
         (piece,) = self._pieces
         entry = self._table.entries[piece.param]
         first, end = piece.start // entry.row, min(piece.stop, entry.size) // entry.row
@@ -120,7 +126,7 @@ class Averaging:
             average.rows[piece.param] = [
                 Written.at(source.rows[piece.param], source.gradient[entry.vector][whole], entry.row).rows
                 for source in average.sources
-                if not isinstance(source, Average)  # an Average has only dense gradients
+                if not isinstance(source, Average)  # a nested Average (of one host) has only dense gradients
             ]
         given = [rows.between(source, first, end, entry.rows) for source in average.rows[piece.param]]
         dtype = self._vectors[entry.vector].dtype
@@ -128,7 +134,8 @@ class Averaging:
 
     def pushed(self, average: Average) -> compiled.PushedRows | None:
         """Returns the workers' sparse gradients without averaging them, for a step that only adds rows to the table.
-        Returns None if that could change a bit of the result, or if the C code is not compiled."""
+        Returns None if skipping the average could change the rounding, or if the C code is not compiled.
+        """
         (piece,) = self._pieces
         entry = self._table.entries[piece.param]
         sources = [one for one in average.sources if not isinstance(one, Average)]
@@ -180,7 +187,9 @@ def counted_as(weights: Sequence[float], factors: Sequence[float]) -> Sequence[f
 
 
 def shares_of(weights: Sequence[float], factors: Sequence[float]) -> tuple[list[float], float]:
-    """Returns weights that sum to one, and a factor for the weighted sum."""
+    """Returns (shares, factor) such that factor * sum(share * g) is the weighted mean of the gradients g, each scaled
+    by its entry in ``factors``. The shares sum to one.
+    """
     counted = counted_as(weights, factors)
     total = sum(counted)
     factor = factors[0] if len(set(factors)) == 1 else total / sum(weights)
@@ -188,7 +197,7 @@ def shares_of(weights: Sequence[float], factors: Sequence[float]) -> tuple[list[
 
 
 def spans_of(table: TensorTable, pieces: Sequence[Piece]) -> list[tuple[str, int, int]]:
-    """Returns (vector, start, stop) for the dense pieces, and merges adjacent ones."""
+    """Returns (vector name, start, stop) for the parameter slices with dense gradients, merging adjacent ones."""
     spans: list[tuple[str, int, int]] = []
     ends: dict[str, int] = {}
     for piece in pieces:

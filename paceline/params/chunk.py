@@ -1,6 +1,6 @@
-"""Updates a chunk of the parameters: dense pieces that are averaged, saved and updated in one call (params/undo.py).
+"""Updates a *chunk*: dense parameter slices that are averaged, backed up (params/undo.py) and stepped in one call.
 
-So the averaged gradient is still in the CPU's cache for the update. ``table_chunk.py`` is for sparse gradients.
+The averaged gradient is then still in the CPU's cache for the step. ``table_chunk.py`` is for sparse gradients.
 """
 
 from __future__ import annotations
@@ -25,9 +25,12 @@ _NORM_DTYPE = WIDE | {torch.float32: torch.float64}
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What to update: the shared parameters (``vectors``) and the optimizer's ``state``. ``make(groups)`` creates an
-    optimizer. ``whole``: parameters are not divided, and keep their shape. ``stamps``: for each table with sparse
-    gradients, int64[rows] with the last step that changed each row. So only changed rows are sent to other hosts."""
+    """The shared parameters (``vectors``) and optimizer ``state`` that a step updates.
+
+    ``make(groups)`` creates an optimizer. ``whole``: parameters are not split, and keep their shape. ``stamps``: for
+    each table with sparse gradients, the last step that changed each row, so that only changed rows are sent to other
+    hosts.
+    """
 
     table: TensorTable
     vectors: Vectors
@@ -50,7 +53,7 @@ class Chunk:
         # Keep empty parameter groups only for user-defined optimizer classes, which may read all groups.
         self._groups = [g for g, group in enumerate(stepped) if target.whole or group["params"]]
         self._optimizer = target.make([stepped[g] for g in self._groups])
-        self._kept = 0  # number of pieces whose optimizer state is in shared memory
+        self._kept = 0  # number of parameter slices whose optimizer state is in shared memory
         self._kernel: steps.CompiledSteps | None = None
         self._is_kernel_known = False
         self._cells = state.cells(state.plan.number(pieces[0]), state.plan.number(pieces[-1]) + 1)
@@ -65,7 +68,7 @@ class Chunk:
         self._is_kernel_known = False
 
     def resume(self) -> None:
-        """Reads the optimizer's state from shared memory, except tensors that are views of this memory."""
+        """Loads the optimizer's state from shared memory, unless the optimizer already has views of all of it."""
         if self._state.is_empty or (self._kept == len(self._tensors) and not self._state.has_numbers):
             return
         for piece, tensor in zip(self._pieces, self._tensors, strict=True):
@@ -94,8 +97,10 @@ class Chunk:
     def update_chunk(
         self, average: Average, has_gradient: bytes | None, undo: Undo | None, done: int, place: int, stamp: int = 0
     ) -> int:
-        """Updates this chunk, which has number ``place``, and returns the next chunk's number. ``done``: the progress
-        of a dead process, from ``Undo.begin_update``. ``stamp``: the number of the synchronous step or log entry."""
+        """Steps this chunk of the parameters, whose index is ``place``, and returns the next chunk's index.
+
+        ``done``: how far a killed process got with this update (``Undo.begin_update``). ``stamp``: the step's number.
+        """
         if done >= 2 * place + 2:
             return place + 1
         all_have = has_gradient is None or all(has_gradient[piece.param] for piece in self._pieces)
@@ -106,7 +111,7 @@ class Chunk:
                 self._restore(undo, self._cells if undo.saves_itself else self._live)
                 kernel = self._find_kernel() if undo.saves_itself else None
             else:
-                undo.saves_itself = kernel is not None  # steps.c saves all values but the step counts
+                undo.saves_itself = kernel is not None  # the C step backs up all old values except the step counts
                 self._save(undo, self._cells if kernel is not None else self._live)
                 undo.advance(2 * place + 1)
             saving = undo.begun, self._places(undo)[len(self._cells)].data_ptr()
@@ -136,7 +141,7 @@ class Chunk:
         self._optimizer.step()
         self._keep_state()
         for tensor in self._tensors:
-            tensor.grad = None  # frees cached memory, which the next chunk's average then uses
+            tensor.grad = None  # frees the memory while it is in the CPU's cache, so that the next chunk reuses it
 
     def _keep_state(self) -> None:
         if self._whole or self._state.has_numbers or len(self._optimizer.state) != self._kept:
@@ -147,13 +152,15 @@ class Chunk:
             self._is_kernel_known = False  # search again for C code that supports the new state
 
     def _places(self, undo: Undo) -> list[torch.Tensor]:
-        """Returns a tensor in the undo area for each tensor of ``_live``."""
+        """Returns a backup tensor in the undo buffer for each tensor that a step changes."""
         if undo not in self._saved:
             self._saved[undo] = lay_over(undo.area, [(one.dtype, one.numel()) for one in self._live])
         return self._saved[undo]
 
     def _save(self, undo: Undo, some: list[torch.Tensor]) -> None:
-        """Saves old values in the undo area. ``some``: all tensors of ``_live``, or its first tensors."""
+        """Backs up ``some`` in the undo buffer. ``some`` must be a prefix of ``_live``, the tensors that a step
+        changes.
+        """
         torch._foreach_copy_(self._places(undo)[: len(some)], some)
 
     def _restore(self, undo: Undo, some: list[torch.Tensor]) -> None:

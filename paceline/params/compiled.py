@@ -55,10 +55,10 @@ native = _load()
 
 
 def step(kind: str, tensors: Sequence[torch.Tensor], indices: torch.Tensor, values: torch.Tensor, *how: float) -> None:
-    """Updates rows of a table and its two state tensors (``tensors``), as Adagrad or Adam does (``kind``).
+    """Applies a sparse Adagrad or Adam step (``kind``) to ``tensors``: a table and its two state tensors.
 
     ``values`` [n, row length] is the gradient of the rows ``indices`` int64[n], which are unique. ``how``: learning
-    rate, eps, and the weights of new moments.
+    rate, eps, 1 - beta1 and 1 - beta2.
     """
     table, indices, values = tensors[0], indices.contiguous(), values.contiguous()
     assert all(one.is_contiguous() and one.dtype == values.dtype for one in tensors)
@@ -68,9 +68,11 @@ def step(kind: str, tensors: Sequence[torch.Tensor], indices: torch.Tensor, valu
 
 
 class Unaveraged:
-    """The workers' gradients, which steps.c averages while it updates the parameters. ``gradients``: float32 tensors by
-    host, worker and piece. With two hosts, averages each host's gradients first. ``is_zero``: for each worker
-    and piece, the flags of its blocks (``gradients.c``)."""
+    """The workers' gradients, which steps.c averages while it updates the parameters; with two hosts, per host first.
+
+    ``gradients``: float32 tensors by host, worker and parameter slice. ``is_zero``: by worker and slice, flags for the
+    blocks of values that are all zero.
+    """
 
     def __init__(
         self, gradients: Sequence[Sequence[Sequence[torch.Tensor]]], is_zero: Sequence[Sequence[torch.Tensor]] = ()
@@ -91,14 +93,17 @@ class Unaveraged:
         self.place = at(self._average)
 
     def set(self, shares: Sequence[float], share: float = 0.0, factor: float = 1.0) -> None:
-        """Sets each worker's weight among its host's workers, the second host's weight, and a factor for the result."""
+        """Sets the weights of the average: ``shares`` for each worker within its host, and ``share`` for the second
+        host. ``factor`` scales the result.
+        """
         self._shares[:] = list(shares)
         self._average.share, self._average.factor = share, factor
 
 
 class PushedRows:
-    """Several workers' sparse gradients for rows ``[first, stop)`` of a table. The tables and stamps that are passed to
-    its methods begin with row ``first``."""
+    """Several workers' sparse gradients for rows ``[first, stop)`` of a table. The per-row tensors ``table`` and
+    ``stamps`` that its methods take must begin at row ``first``.
+    """
 
     def __init__(
         self,
@@ -129,7 +134,7 @@ class PushedRows:
         return count
 
     def stamp(self, stamps: torch.Tensor, stamp: int) -> None:
-        """Sets ``stamps`` to ``stamp`` for each row that ``add`` will change."""
+        """Records the step number ``stamp`` in ``stamps`` for each row that ``add`` will change."""
         assert native is not None
         native.paceline_stamp(stamps.data_ptr(), self._sources, *self._range, stamp)
 

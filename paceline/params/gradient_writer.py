@@ -1,4 +1,4 @@
-"""Writes dense float32 gradients to a slot with C code (gradients.c), which leaves out blocks of zeros."""
+"""Copies dense float32 gradients to a worker's shared memory with C code (gradients.c), skipping blocks of zeros."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ class _Place(ctypes.Structure):
 
 
 class GradientWriter:
-    """Writes the gradients of ``params``, indices in ``table``, to the flat ``vector``. ``is_zero``: uint8, 1 for each
-    block of ``vector`` that is known to have only zeros. Whoever else writes to the vector must clear it first."""
+    """Copies the gradients of all dense float32 parameters to the flat ``vector``. ``is_zero``: uint8, 1 for each block
+    of ``vector`` that is known to be all zeros. Other code that writes to the vector must first clear these flags.
+    """
 
     def __init__(self, table: TensorTable, vector: torch.Tensor, is_zero: torch.Tensor) -> None:
         self.params = [index for index, entry in enumerate(table.entries) if entry.vector == VECTOR]
@@ -34,8 +35,9 @@ class GradientWriter:
         self._places, self._sources = (_Place * len(places))(*places), (ctypes.c_void_p * len(places))()
 
     def write(self, gradients: Sequence[torch.Tensor | None]) -> bool | None:
-        """Returns True if all values are finite. Writes nothing and returns None if a gradient has another form than
-        its parameter. ``gradients``: one for each entry of the table, with its shape."""
+        """Copies the gradients, one per parameter, and returns True if all values are finite. Writes nothing and
+        returns None unless each is a plain float32 CPU tensor with its parameter's strides.
+        """
         assert compiled.native is not None
         sources: list[ctypes.c_void_p | int | None] = []
         for param, stride in zip(self.params, self._strides, strict=True):

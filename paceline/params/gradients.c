@@ -1,8 +1,8 @@
-/* Copies a worker's gradients to its slot in shared memory, and finds NaN and infinity on the way.
+/* Copies a worker's gradients to shared memory, and checks them for NaN and infinity in the same loop.
  *
- * A dense gradient of an embedding is zero in most blocks. The slot has a byte for each block: 1 means that the block has
- * only zeros there, so that nobody needs to write or read it. The process may be killed at any instruction, so the byte is
- * cleared before a block is written, and set afterwards.
+ * A dense gradient of an embedding is zero in most blocks. So shared memory has a flag for each block: 1 means that
+ * it is all zeros, and need not be written or read. The process may be killed at any instruction, so the flag is
+ * cleared before a block is written, and set only after zeros are written.
  */
 #include <stdatomic.h>
 #include <stdint.h>
@@ -20,7 +20,7 @@ typedef struct {
     int64_t size;
 } Place;
 
-/* Writes `size` values of one block. Returns the highest of their bits without the sign. */
+/* Copies `size` values of one block. Returns the bit pattern of the largest magnitude. */
 INLINE uint32_t write_block(uint32_t *to, uint8_t *is_zero, const uint32_t *from, int64_t size)
 {
     uint32_t any = 0, highest = 0;

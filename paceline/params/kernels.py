@@ -12,17 +12,17 @@ from torch.optim.optimizer import _global_optimizer_pre_hooks as _before_all
 from paceline.params import compiled
 from paceline.params.rows import Rows
 
-own_hooks: set[object] = set()  # hooks of paceline itself, which may miss steps
+own_hooks: set[object] = set()  # paceline's own global optimizer hooks, which need not run in every step
 _DTYPES_OF_ROWS = (torch.float32, torch.float64)
 
 
 def are_watched() -> bool:
-    """True if the script has registered hooks for all optimizers. Only ``optimizer.step`` calls these hooks."""
+    """True if the script has registered global optimizer hooks, which run only if torch's ``step`` is called."""
     return bool(_before_all) or any(hook not in own_hooks for hook in _after_all.values())
 
 
 def rate_of_rows(optimizer: optim.Optimizer) -> float | None:
-    """Returns the factor if the optimizer only adds a factor times a sparse gradient to the table, else None."""
+    """Returns r if the optimizer's step is just ``table += r * gradient``, as for plain SGD; otherwise None."""
     if type(optimizer) is not optim.SGD or are_watched():
         return None
     (group,) = optimizer.param_groups
@@ -46,7 +46,7 @@ def step_rows(optimizer: optim.Optimizer, given: Rows) -> bool:
     if table.dtype not in _DTYPES_OF_ROWS or does_more or (table not in optimizer.state and kind is optim.Adagrad):
         return False
     state = optimizer.state[table]
-    if not state:  # torch's own first step would depend on how the table is divided
+    if not state:  # create the state here: torch's own first step would depend on how the table is sharded
         state |= {"step": 0, "exp_avg": torch.zeros_like(table), "exp_avg_sq": torch.zeros_like(table)}
     state["step"] += 1
     steps, values = float(state["step"]), -given.values if group["maximize"] else given.values

@@ -46,7 +46,7 @@ MakeForGroups = Callable[[list[Group]], optim.Optimizer]
 class StateItem(msgspec.Struct, frozen=True):
     """One item of the state that an optimizer keeps for a parameter, such as a moment of Adam.
 
-    ``kind``: "like" (a tensor with the parameter's shape), "tensor" (another tensor), "int" or "float".
+    ``kind``: "like" (a tensor with the parameter's shape), "tensor" (any other tensor), "int" or "float".
     """
 
     param: int
@@ -57,7 +57,7 @@ class StateItem(msgspec.Struct, frozen=True):
 
 
 def is_elementwise(optimizer_class: type) -> bool:
-    """True if the class treats all values alike, so that pieces can be updated alone. False for subclasses."""
+    """True if the optimizer updates each value independently, so parameters can be sliced. False for subclasses."""
     return optimizer_class in ELEMENTWISE
 
 
@@ -94,7 +94,7 @@ def check(optimizer: optim.Optimizer, *, servers: int = 0) -> None:
 
 
 def stepping(optimizer: optim.Optimizer) -> list[optim.Optimizer]:
-    """Returns the optimizers inside ``optimizer`` if they have all its parameters, else ``[optimizer]``."""
+    """Returns the inner optimizers of a wrapper optimizer if they cover all its parameters, else ``[optimizer]``."""
     attributes = [value for value in [*vars(optimizer).values()] if isinstance(value, optim.Optimizer | list | tuple)]
     kept = [one for value in attributes for one in (value if isinstance(value, list | tuple) else [value])]
     inner = [one for one in kept if isinstance(one, optim.Optimizer)]
@@ -115,7 +115,7 @@ def own_attributes(optimizer: optim.Optimizer) -> list[str]:
 
 
 def attributes(optimizer: optim.Optimizer) -> Group:
-    """Returns those ``own_attributes`` that can be sent to other processes, by name."""
+    """Returns the attributes that a custom optimizer class has added, if they can be sent to other processes."""
     own = {name: getattr(optimizer, name) for name in own_attributes(optimizer)}
     return {name: _plain(value) for name, value in own.items() if _can_be_sent(value)}
 
@@ -156,7 +156,7 @@ def settings(optimizer: optim.Optimizer) -> list[Group]:
 
 
 def load_settings(optimizer: optim.Optimizer, groups: Sequence[Group]) -> None:
-    """Sets those hyper-parameters that the optimizer has. Raises ConfigError for another number of groups."""
+    """Copies hyper-parameters from ``groups``, skipping unknown keys. Raises ConfigError if the group count differs."""
     if len(groups) != len(optimizer.param_groups):
         raise ConfigError(
             f"received settings of {len(groups)} parameter groups; the optimizer has {len(optimizer.param_groups)}"
@@ -204,7 +204,8 @@ _PLAIN_TYPES = frozenset((bool, int, float, type(None)))
 
 
 def _plain(value: Any) -> Any:
-    if type(value) in _PLAIN_TYPES:  # runs for every setting in every step, and the checks below take ten times as long
+    # Fast path: this runs for every setting in every step, and the checks below take ten times as long.
+    if type(value) in _PLAIN_TYPES:
         return value
     if isinstance(value, torch.Tensor | np.generic | np.ndarray) and math.prod(value.shape) == 1:
         return value.item()
@@ -310,5 +311,5 @@ def choose_fused(
         return False if chosen else chosen
     undecided = chosen is None and group.get("foreach") is None
     if group.get("dampening"):
-        return chosen  # torch's fused SGD could wrongly apply dampening to a tensor's first gradient
+        return chosen  # not fused by default: fused SGD could wrongly dampen a tensor's first gradient
     return True if undecided and not group.get("differentiable") else chosen

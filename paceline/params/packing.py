@@ -21,8 +21,9 @@ _MARK = "$"
 
 
 def pack(value: Any, tensors: Tensors, where: str) -> Any:
-    """Returns ``value`` as a JSON document, and adds its tensors (aliases) to ``tensors``, with keys that begin with
-    ``where``. Raises ConfigError for anything but numbers, text, bytes, lists, tuples, dicts, tensors and arrays."""
+    """Returns ``value`` as a JSON document. Its tensors are added to ``tensors`` without a copy, under keys that begin
+    with ``where``. Raises ConfigError for anything but numbers, text, bytes, lists, tuples, dicts, tensors and arrays.
+    """
     match value:
         case None | bool():
             return value

@@ -16,7 +16,7 @@
 #define AHEAD 24 /* rows to prefetch: twice as many as a core can load at once */
 
 typedef struct {
-    const int64_t *numbers; /* the first is not negative */
+    const int64_t *numbers; /* row numbers; the first is never negative */
     const void *values;
     int64_t count;
     double share;
@@ -30,8 +30,8 @@ static inline void fetch(const char *table, int64_t row_bytes, int64_t row, int6
         __builtin_prefetch(table + (row - first) * row_bytes, 1);
 }
 
-/* Copies the table's rows that the sources have in [first, stop), and their numbers counted from `first`. `table` begins
- * with row `first`. Returns their count, duplicates included. */
+/* Backs up the table's rows in [first, stop) that have a gradient: values to `saved`, numbers (counted from `first`)
+ * to `kept`. `table` begins with row `first`. Returns their count, duplicates included. */
 int64_t paceline_save(const char *table, int64_t row_bytes, const Source *sources, int64_t count, int64_t first,
                       int64_t stop, int64_t *kept, char *saved)
 {
@@ -50,7 +50,7 @@ int64_t paceline_save(const char *table, int64_t row_bytes, const Source *source
     return found;
 }
 
-/* Writes `stamp` for each row that the sources have in [first, stop); `stamps` begins with row `first`. */
+/* Writes the step number `stamp` for each row in [first, stop) that has a gradient. `stamps` begins at row `first`. */
 void paceline_stamp(int64_t *stamps, const Source *sources, int64_t count, int64_t first, int64_t stop, int64_t stamp)
 {
     for (int64_t s = 0; s < count; s++)

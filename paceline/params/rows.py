@@ -1,13 +1,13 @@
 """Writes, reads and averages the sparse gradients of embedding tables.
 
-A worker's slot in shared memory has two areas for such a gradient. ``area``, int64[rows + 1], has a count and the row
+A worker stores such a gradient in two parts of shared memory. ``area``, int64[rows + 1], has a count and the row
 numbers. The rows' values are at the start of the parameter's range in the gradient vector. So a step's cost depends on
 the rows in use, not on the size of the table (as in Parallax, Kim et al. 2019).
 
-Row numbers are unique and ascending, since duplicate rows are summed. That changes if the optimizer only adds rows to
-the table (``raw``): the rows keep the gradient's order, since sorting would take as long as the step. A negative count
-marks such rows. Then the number -1 - n stands for row n with the same values as the row before. All rows of an
-nn.EmbeddingBag bag have the same gradient, so this saves most of what is sent to other hosts.
+Normally duplicate rows are summed, and row numbers ascend. If the optimizer only adds rows to the table (``raw``), the
+rows stay unsorted, since sorting would take as long as the step; the count is then negative. In that format, the number
+-1 - n stands for row n with the same values as the row before. All rows of an nn.EmbeddingBag bag have the same
+gradient, so this saves most of what is sent to other hosts.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from paceline.errors import ConfigError
 
 _CACHE_BYTES = 1 << 20  # a smaller table is probably in the CPU's cache
 _LOOKED_AT = 512  # number of rows to examine for duplicates
-_OFTEN = 1 / 8  # share of duplicates from which summing them is faster than sending them at 1 Gbit/s
+_OFTEN = 1 / 8  # above this fraction of duplicates, merging them is faster than sending them at 1 Gbit/s
 
 
 class Rows(NamedTuple):
@@ -79,13 +79,14 @@ def parameters_with_rows(models: Iterable[nn.Module]) -> set[int]:
 
 
 def unchecked() -> AbstractContextManager[Any]:
-    """Returns a context in which torch neither checks sparse tensors nor warns about that."""
+    """Returns a context that turns off torch's sparse tensor invariant checks, and the warning about them."""
     return torch.sparse.check_sparse_tensor_invariants(False)
 
 
 def check(gradient: torch.Tensor, shape: Sequence[int], what: str) -> None:
-    """Raises ConfigError if the gradient has another shape, or sparse indices out of range. torch does not check these
-    indices, so a step could read or write other memory."""
+    """Raises ConfigError if the gradient does not have ``shape``, or has sparse indices out of range. torch does not
+    check these indices, so a step could access memory out of bounds.
+    """
     if tuple(gradient.shape) != tuple(shape):
         raise ConfigError(f"{what} has shape {list(gradient.shape)}; it must be {list(shape)}")
     if not gradient.is_sparse or not gradient._nnz():
@@ -103,12 +104,11 @@ def check_numbers(numbers: torch.Tensor, size: int, what: str) -> None:
 def write(
     area: torch.Tensor, values: torch.Tensor, gradient: torch.Tensor | None, *, raw: bool = False, travels: bool = False
 ) -> torch.Tensor:
-    """Writes a gradient [rows, row length] to a worker's slot, and returns the written values. ``values``: the
-    parameter's range in the slot's flat vector.
+    """Writes a table's gradient to a worker's shared memory, and returns the written values. Row numbers go to
+    ``area``, and rows to ``values``. Of a dense gradient (as with tied weights), writes the nonzero rows.
 
-    Sums duplicate rows. ``raw``: keeps duplicates if there is room. ``travels``: sends the gradient to another host, so
-    stores equal values once, or else sums duplicates if there are many. If the gradient is dense (as with tied
-    weights), writes the rows that are not zero.
+    Duplicate rows are summed, unless ``raw`` is set and they fit. ``travels``: the gradient will be sent to another
+    host, so equal consecutive rows are stored once, or else duplicates are summed if there are many.
     """
     if gradient is None:
         area[0] = 0
@@ -148,7 +148,7 @@ def _share_values(values: torch.Tensor) -> bool:
 
 
 def _equal(values: torch.Tensor) -> Any:
-    """Returns bool[n - 1]: whether each row after the first equals the row before, to the bit."""
+    """Returns bool[n - 1]: whether each row after the first is bitwise equal to the row before."""
     bits: Any = values.detach().view(torch.int32).numpy()
     if bits.shape[1] % 2 == 0:
         bits = bits.view(np.int64)
@@ -180,7 +180,9 @@ def _come_often(indices: torch.Tensor) -> bool:
 
 
 def of_numbers(numbers: torch.Tensor, values: torch.Tensor, unique: bool) -> Rows:
-    """Returns rows from stored ``numbers`` (as in ``Rows.numbers``, not checked) and ``values`` (aliased)."""
+    """Decodes a stored sparse gradient, without validating it or copying ``values``. A negative number -1 - n stands
+    for row n with the same values as the row before.
+    """
     count = numbers.shape[0]
     if not unique:
         told = numbers.numpy()
@@ -223,7 +225,7 @@ class Written(NamedTuple):
 
     @classmethod
     def at(cls, area: torch.Tensor, values: torch.Tensor, row: int) -> Written:
-        """Returns the rows in a worker's slot (aliases). ``row``: the length of a row."""
+        """Returns views of the sparse gradient in a worker's shared memory. ``row``: the length of a row."""
         count = int(area[0])
         numbers = area[1 : abs(count) + 1]
         size = count if count >= 0 else count_values(numbers)
@@ -243,7 +245,7 @@ def between(whole: Rows, start: int, stop: int, size: int) -> Rows:
         is_in = numbers < stop if start == 0 else numbers >= start
         if start > 0 and stop < size:
             is_in &= numbers < stop
-        among = is_in.nonzero()[0]  # takes a sixth of the time of torch's nonzero
+        among = is_in.nonzero()[0]  # numpy's nonzero takes a sixth of the time of torch's
         indices, places = torch.from_numpy(numbers[among] - start), torch.from_numpy(among)
         which = places if whole.which is None else whole.which[places]
         if 2 * whole.values.shape[0] < len(among):
@@ -278,8 +280,9 @@ def _all_of(indices: torch.Tensor, sources: Sequence[Rows], shares: Sequence[flo
 
 
 def fetch(table: torch.Tensor, indices: torch.Tensor) -> None:
-    """Loads these rows of a table into the CPU's cache, unless the table is small. The CPU reads a dozen rows at once
-    here, but only one or two when torch later handles row after row."""
+    """Prefetches these rows of a large table into the CPU's cache. This gather loads a dozen rows in parallel, while
+    torch's later row-by-row loop would load only one or two.
+    """
     if table.numel() * table.itemsize > _CACHE_BYTES:
         table[:, 0].index_select(0, indices)
 

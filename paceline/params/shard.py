@@ -3,8 +3,8 @@
     average: g = sum over workers w of  (n_w / N) g_w,   N = sum of n_w      (Li et al., OSDI 2014)
     step:    the user's own optimizer, with the gradient g
 
-n_w is the number of samples behind worker w's gradient. Gradients are added in the order of ranks, so the result has
-the same bits with any number of shards. A shard is updated in chunks (``chunk.py``, ``table_chunk.py``).
+n_w is the number of samples behind worker w's gradient. Gradients are added in rank order, so the result is bitwise the
+same with any number of shards. A shard is updated in chunks (``chunk.py``, ``table_chunk.py``).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from paceline.protocol.partition import Piece
 
 
 class Shard:
-    """Updates ``pieces`` of the parameters. Each piece is a block with its own step count in ``target.state``."""
+    """Applies optimizer steps to slices of the parameters (``pieces``). Each slice has its own step count."""
 
     def __init__(self, target: Target, pieces: Sequence[Piece], chunk_bytes: int = CHUNK_BYTES) -> None:
         self._table, self._vectors, self._pieces = target.table, target.vectors, tuple(pieces)
@@ -62,8 +62,9 @@ class Shard:
         weights: Sequence[float],
         factors: Sequence[float] | None = None,
     ) -> None:
-        """Sets the gradient for the next step: the weighted mean of ``sources``, each times its factor. The sources
-        must not change before the step."""
+        """Sets the gradient for the next step to the weighted mean of ``sources``, each scaled by its entry in
+        ``factors``. The mean is computed lazily, so the sources must not change before the step.
+        """
         shares, factor = shares_of(weights, factors or [1.0] * len(weights))
         self._average = Average(sources, shares, factor=factor)
 
@@ -92,9 +93,9 @@ class Shard:
         """Updates the shard once, with the gradient that ``average`` has set.
 
         ``settings``: new hyper-parameters for each group; None: unchanged. ``has_gradient[i]``: 1 if any worker had a
-        gradient for parameter i, else the parameter is not updated; None: all had one. ``rate``: multiplies the
-        learning rate. ``number``: of the synchronous step or log entry. ``undo``: continues an update that a dead
-        process has begun.
+        gradient for parameter i, else the parameter is not updated; None: all had one. ``rate`` multiplies the learning
+        rate. ``number``: the step's number. ``undo``: backs up old values, and lets this call finish an update that a
+        killed process has begun.
         """
         assert self._average is not None, "step before average"
         if settings is not None:

@@ -22,7 +22,7 @@ _LINE = 64
 
 
 class StatePlan:
-    """Computes where an optimizer's state is stored. The layout is the same in every process."""
+    """Computes the offsets of an optimizer's state in shared memory. The layout is the same in every process."""
 
     def __init__(self, table: TensorTable, items: Sequence[StateItem], blocks: Sequence[Piece]) -> None:
         self.items, self.blocks = items, blocks
@@ -31,10 +31,10 @@ class StatePlan:
         self._starts: dict[int, list[int]] = {}
         for block in blocks:
             self._starts.setdefault(block.param, []).append(block.start)
-        # (name of the state, dtype, the parameters' vector) -> offset in bytes, length
+        # (state key, dtype, name of the flat parameter vector) -> (offset in bytes, number of values)
         self.vectors: dict[tuple[str, str, str], tuple[int, int]] = {}
         self.cells: dict[tuple[int, int, str], int] = {}  # (parameter, start of block, name of the state) -> offset
-        # The memory begins with a byte for each block: 1 if the block has optimizer state.
+        # The memory begins with a byte for each block of parameter values: 1 if the block has optimizer state.
         place = -(-max(len(blocks), 1) // _LINE) * _LINE
         kept: dict[int, list[StateItem]] = {}
         for item in items:
@@ -46,7 +46,7 @@ class StatePlan:
                 self.vectors[item.key, item.dtype, of] = (place, table.sizes[of])
                 place += -(-table.sizes[of] * DTYPES[item.dtype].itemsize // _LINE) * _LINE
         self._cells_end = [place]
-        for block in blocks:  # block by block, so that consecutive blocks' cells are one range of bytes
+        for block in blocks:  # so that the step counts and other scalars of consecutive blocks are contiguous
             for item in kept.get(block.param, ()):
                 count = max(1, torch.Size(item.shape).numel())
                 self.cells[block.param, block.start, item.key] = place
@@ -120,7 +120,7 @@ class State:
             self._items.setdefault(item.param, []).append((item, memory))
 
     def block_state(self, block: Piece, *, whole: bool) -> dict[str, Any]:
-        """Returns a block's state for its optimizer, with views of shared memory. Empty if there is none yet."""
+        """Returns the optimizer state of one parameter slice, as views of shared memory. Empty if there is none yet."""
         if not self.present[self.plan.number(block)]:
             return {}
         state: dict[str, Any] = {}
@@ -168,13 +168,17 @@ class State:
         return [memory[start:stop] for (_, _, of), memory in self._vectors.items() if of == vector]
 
     def cells(self, first: int, stop: int) -> list[torch.Tensor]:
-        """Returns views, as uint8, of the step counts and other single values of blocks ``[first, stop)``."""
+        """Returns uint8 views of the has-state flags and the scalar state (such as step counts) of the parameter blocks
+        ``[first, stop)``.
+        """
         offset, size = self.plan.cells_of(first, stop)
         cells = [self._carve(torch.uint8, offset, size)] if size else []
         return [self.present[first:stop], *cells]
 
     def _all_of(self, param: int, start: int) -> Piece:
-        """Returns the whole parameter as a piece that uses the step count of the block at ``start``."""
+        """Returns a slice with which the whole parameter's state is accessed, using the step count of its block at
+        ``start``.
+        """
         return Piece(param, start, -(-self._table.entries[param].size // ALIGN) * ALIGN)
 
     def _alias(self, item: StateItem, memory: dict[int, torch.Tensor], block: Piece, whole: bool) -> torch.Tensor:

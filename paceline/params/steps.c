@@ -1,11 +1,11 @@
 /* Averages gradients and steps SGD, Adam and AdamW, in a process that may be killed at any instruction.
  *
- * Everything is done for one block of 64 values after the other, which stays in the L1 cache. The old values are copied to
- * one of two places, a word counts the blocks begun, and then the block is averaged and stepped. After a crash, another
- * process restores the last block and continues. Saving a whole chunk first takes half as long as the step.
+ * Works on one block of 64 values at a time, which stays in the L1 cache. The old values are copied to one of two
+ * backup buffers, a progress counter is advanced, and then the block is averaged and stepped. After a crash, another
+ * process restores the last block and continues. Backing up a whole chunk first takes half as long as the step.
  *
- * The arithmetic is that of torch, rounding by rounding; steps.py compares the results before it uses this file. A killed
- * process leaves its stores in program order, so fences are needed only against reordering by the compiler.
+ * Every operation rounds as in torch; steps.py compares the results before it uses this file. A killed process
+ * leaves its stores in program order, so fences are needed only against reordering by the compiler.
  */
 #include <math.h>
 #include <stdatomic.h>
@@ -13,17 +13,17 @@
 
 #include "../everywhere.h"
 
-#define BLOCK 64 /* every piece has a multiple of this many values (protocol/partition.py) */
+#define BLOCK 64 /* every parameter slice has a multiple of this many values (protocol/partition.py) */
 #define AHEAD (4 * BLOCK)
 #define KEPT 3   /* the most flat arrays that a step changes */
 
 /* The gradients of one host's workers, then those of a second host, which has its own average. */
 typedef struct {
-    const float *const *values; /* for each gradient, the address of each piece */
-    const uint8_t *const *is_zero; /* the same for the flags of the pieces' blocks (gradients.c); NULL: none */
+    const float *const *values; /* for each gradient, the address of each parameter slice */
+    const uint8_t *const *is_zero; /* likewise, the flags of all-zero blocks (gradients.c); NULL: none */
     const float *shares;        /* the weight of each gradient within its host */
     int64_t pieces, counts[2];  /* gradients of each host; counts[1] may be 0 */
-    float share, factor;        /* the second host's weight; scales the result */
+    float share, factor;        /* share: the second host's weight; factor: scales the result */
 } Average;
 
 typedef struct {
@@ -44,7 +44,7 @@ typedef struct {
     int nesterov;
 } Constants;
 
-/* Asks for a later block now. The processor would not: it stops at the end of each page. */
+/* Prefetches a later block. The hardware prefetcher is not enough: it stops at the end of each page. */
 INLINE void fetch_ahead(const float *block)
 {
     for (int64_t i = 0; i < BLOCK; i += 16)
@@ -59,7 +59,7 @@ INLINE void mix(float *to, const float *one, const float *other, float share)
         to[i] = fmaf(by, other[i] - one[i], near ? one[i] : other[i]);
 }
 
-/* Returns the block at `at` of a gradient's piece. Does not touch the gradient's memory if the block is known to be zero. */
+/* Returns the block at offset `at` in a slice of a gradient. Does not read a block that is flagged as all zeros. */
 INLINE const float *block_of(const Average *average, int64_t gradient, int64_t piece, int64_t at)
 {
     static const float zeros[BLOCK];
@@ -92,7 +92,7 @@ INLINE const float *average_host(float *to, const Average *average, int64_t firs
     return to;
 }
 
-/* Returns a block of a piece's averaged gradient: in `to`, or where a single gradient is. */
+/* Returns one block of the averaged gradient: a pointer into `to`, or into the gradient if there is only one. */
 INLINE const float *averaged(float to[2][BLOCK], const Average *average, int64_t piece, int64_t at)
 {
     const float *one = average_host(to[0], average, 0, average->counts[0], piece, at);
@@ -204,8 +204,8 @@ INLINE void step_all(const Piece *pieces, const Average *average, int64_t count,
     }
 }
 
-/* Steps `count` pieces with their averaged gradients. `begun`: NULL, or 1 + the number of blocks begun; `saved` has room for
- * two blocks. */
+/* Steps `count` parameter slices with their averaged gradients. `begun`: NULL, or a progress counter (1 + the number
+ * of blocks begun). `saved`: the backup buffer, with room for two blocks. */
 CLONED("avx512f", "fma")
 void paceline_step(const Piece *pieces, const Average *average, int64_t count, const Group *groups,
                    int64_t is_adam, volatile int64_t *begun, float *saved)

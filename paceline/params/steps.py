@@ -1,6 +1,6 @@
-"""Takes steps of SGD, Adam and AdamW with C code (steps.c), which saves the old values during the step (``undo.py``).
+"""Takes steps of SGD, Adam and AdamW with C code (steps.c), which backs up old values as it goes (``undo.py``).
 
-Used only if steps.c is compiled and gives the same bits as torch.
+Used only if steps.c is compiled and its results are bitwise equal to torch's.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from paceline.params import compiled
 from paceline.params.average import average_into
 from paceline.params.compiled import Unaveraged
 
-SAVED_BYTES = 2 * 3 * 64 * 4  # room for the old values of two blocks: 3 tensors of 64 float32 values each
+SAVED_BYTES = 2 * 3 * 64 * 4  # size of the C step's backup: two blocks, each 3 tensors of 64 float32 values
 _SETTINGS = ("lr", "weight_decay", "momentum", "eps", "nesterov", "maximize")
 _OF_SCALERS = ("grad_scale", "found_inf")  # attributes that GradScaler sets for one step
 
@@ -58,14 +58,16 @@ class CompiledSteps:
         self._pieces, self._groups = (_Piece * len(pieces))(*pieces), (_ParamGroup * len(groups))()
 
     def __call__(self, gradients: Unaveraged, begun: int | None = None, saved: int | None = None) -> None:
-        """Updates the tensors. ``begun``: the address of a progress counter, from which an interrupted step continues.
-        ``saved``: the address of SAVED_BYTES for old values. Without them, saves nothing."""
+        """Takes one step. ``begun``: the address of a progress counter, from which an interrupted step continues.
+        ``saved``: the address of a backup buffer of SAVED_BYTES. Without them, the step cannot be resumed.
+        """
         assert compiled.native is not None
         for one, group in zip(self._groups, self._settings, strict=True):
             one.beta1, one.beta2 = group.get("betas", (0.0, 0.0))
             for name in _SETTINGS:
                 setattr(one, name, group.get(name, 0))
-            one.decoupled_weight_decay = group.get("decoupled_weight_decay", self._is_adamw)  # PyTorch 2.6 has none
+            # PyTorch 2.6 lacks this key.
+            one.decoupled_weight_decay = group.get("decoupled_weight_decay", self._is_adamw)
         compiled.native.paceline_step(
             self._pieces, gradients.place, len(self._pieces), self._groups, self._is_adam, begun, saved
         )
@@ -77,7 +79,7 @@ def _kept(group: Mapping[str, Any]) -> Sequence[str]:
 
 
 def find(optimizer: optim.Optimizer) -> CompiledSteps | None:
-    """Returns C code for an optimizer that has its state already, or None if steps.c does not support the optimizer."""
+    """Returns a C replacement for ``optimizer.step``; None if the optimizer is unsupported or has no state yet."""
     groups = optimizer.param_groups
     if type(optimizer) not in (optim.Adam, optim.AdamW, optim.SGD) or compiled.native is None or not _matches_torch():
         return None
@@ -85,7 +87,7 @@ def find(optimizer: optim.Optimizer) -> CompiledSteps | None:
         return None
     for group in groups:
         is_adam = "betas" in group
-        # SGD is not fused in a group that also has a table with sparse gradients.
+        # Unfused plain SGD is accepted too: a group that also has a table with sparse gradients is never fused.
         is_plain_sgd = not (is_adam or group["momentum"] or group["differentiable"]) and _matches_plain_sgd()
         if not (group.get("fused") is True or is_plain_sgd) or group["amsgrad" if is_adam else "dampening"]:
             return None
@@ -105,7 +107,7 @@ def _is_plain(tensor: torch.Tensor | None) -> bool:
 
 @cache
 def _matches_torch() -> bool:
-    """True if steps.c is compiled, and its averages and steps have the same bits as torch's."""
+    """True if steps.c is compiled, and its averages and steps are bitwise equal to torch's."""
     if compiled.native is None:
         return False
     param = torch.linspace(-3, 3, 1024).sin()
@@ -139,7 +141,7 @@ def _matches_torch() -> bool:
 
 @cache
 def _matches_plain_sgd() -> bool:
-    """True if steps.c has the same bits as torch's SGD without momentum that is not fused."""
+    """True if the results of steps.c are bitwise equal to those of torch's unfused SGD without momentum."""
     param = torch.linspace(-3, 3, 1024).sin()
     own, gradient = param.clone(), (param * 2).cos()
     CompiledSteps([{"params": [own], "lr": 0.3, "weight_decay": 0.1, "momentum": 0}], {})(Unaveraged([[[gradient]]]))

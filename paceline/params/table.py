@@ -21,7 +21,7 @@ from torch._subclasses import FakeTensor
 from paceline.errors import ConfigError
 from paceline.protocol.partition import ALIGN, padded
 
-WINDOW = "_paceline_window"  # attribute of the parameter of a ``paceline.Embedding``
+WINDOW = "_paceline_window"  # name of the attribute that marks the weight of a ``paceline.Embedding``
 DTYPES = {
     "float32": torch.float32,
     "float64": torch.float64,
@@ -41,7 +41,7 @@ _ROWS = " rows"
 
 
 class ParameterEntry(msgspec.Struct, frozen=True):
-    """A parameter's place in a flat vector: ``size`` values from ``offset``, with this ``stride``.
+    """A parameter's location in a flat vector: ``size`` values from ``offset``, with this ``stride``.
 
     ``row``: the length of a table's rows if the gradient is sparse (params/rows.py), 0 if it is dense.
     """
@@ -70,8 +70,9 @@ class ParameterEntry(msgspec.Struct, frozen=True):
 
 
 class TensorTable(msgspec.Struct, frozen=True):
-    """All parameters of an optimizer. ``sizes``: each flat vector's length with padding, by name. The name is the
-    dtype, plus " rows" for parameters with sparse gradients."""
+    """The layout of an optimizer's parameters in flat vectors. ``sizes``: each vector's padded length, by name. The
+    name is the dtype, plus " rows" for parameters with sparse gradients.
+    """
 
     entries: tuple[ParameterEntry, ...]
     sizes: dict[str, int]
@@ -93,7 +94,7 @@ class TensorTable(msgspec.Struct, frozen=True):
 
 
 def decode(data: bytes) -> TensorTable:
-    """Decodes a table from another process. Raises ConfigError if the table is invalid."""
+    """Decodes the parameter layout that another process has sent. Raises ConfigError if it is invalid."""
     try:
         return msgspec.msgpack.decode(data, type=TensorTable)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -105,7 +106,7 @@ def zeros(shape: tuple[int, ...], stride: tuple[int, ...], dtype: str) -> torch.
 
 
 def lay_out(sizes: dict[str, int]) -> dict[str, int]:
-    """Returns each vector's offset in bytes, if all vectors are stored one after the other. The key "" has the end."""
+    """Returns each vector's offset in bytes, if all are stored one after the other. The key "" has the total size."""
     place, offsets = 0, {}
     for vector, size in sizes.items():
         offsets[vector] = place
@@ -126,8 +127,9 @@ def dtype_name(dtype: torch.dtype, what: str) -> str:
 
 
 def tabulate(tensors: Iterable[tuple[str, int, torch.Tensor]], with_rows: Container[int] = ()) -> TensorTable:
-    """Returns the table for ``tensors``: (name, parameter group, tensor). ``with_rows``: ids of tensors with sparse
-    gradients, which must be 2-D and contiguous. Raises ConfigError if workers cannot share a tensor."""
+    """Lays out ``tensors``, given as (name, parameter group, tensor), in flat vectors. ``with_rows``: ids of tensors
+    with sparse gradients, which must be 2-D and contiguous. Raises ConfigError if workers cannot share a tensor.
+    """
     entries: list[ParameterEntry] = []
     sizes: dict[str, int] = {}
     spans: list[tuple[int, int, str]] = []
@@ -155,7 +157,7 @@ def tabulate(tensors: Iterable[tuple[str, int, torch.Tensor]], with_rows: Contai
 
 
 def same_bits(a: torch.Tensor, b: torch.Tensor) -> bool:
-    """True if two tensors of the same dtype are equal to the bit. Three times as fast as torch.equal."""
+    """True if two tensors of the same dtype are bitwise equal. Three times as fast as torch.equal."""
     if a.device.type != "cpu" or b.device.type != "cpu" or not (a.is_contiguous() and b.is_contiguous()):
         return a.device == b.device and torch.equal(a, b)
     return a.nbytes == b.nbytes and memcmp()(a.data_ptr(), b.data_ptr(), a.nbytes) == 0
@@ -168,7 +170,7 @@ def checksum(tensor: torch.Tensor) -> int:
 
 @cache
 def memcmp() -> Callable[[int, int, int], int]:
-    """Returns C's memcmp. Cached, since the lookup takes longer than comparing 100 KB."""
+    """Returns C's memcmp. Cached, since looking up the symbol takes longer than comparing 100 KB."""
     compare = ctypes.CDLL(None).memcmp
     compare.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
     return compare
@@ -198,7 +200,7 @@ def _check_apart(spans: list[tuple[int, int, str]]) -> None:
 
 
 def differences(mine: TensorTable, other: TensorTable, mine_is: str, other_is: str) -> str:
-    """Describes the first difference between two workers' tables. Returns "" if the tables are equal."""
+    """Describes the first difference between two workers' parameter layouts. Returns "" if they are equal."""
     for a, b in zip(mine.entries, other.entries, strict=False):
         if a != b:
             its, others = _described(a, b), _described(b, a)
@@ -233,7 +235,7 @@ def is_window(tensor: torch.Tensor) -> bool:
 
 
 def is_frozen(parameter: nn.Parameter) -> bool:
-    """True if the run's shared memory lacks the parameter: it gets no gradient, or other processes have it."""
+    """True if the parameter is not kept in the run's shared memory: it gets no gradient, or is stored elsewhere."""
     return is_remote(parameter) or is_window(parameter) or (not parameter.requires_grad and parameter.grad is None)
 
 

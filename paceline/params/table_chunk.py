@@ -16,14 +16,17 @@ from paceline.protocol.partition import Piece
 
 
 class TableChunk(Chunk):
-    """Consecutive blocks of a table's rows. All blocks use the first block's step count, which is copied to them."""
+    """Steps a range of rows of a table with sparse gradients. The range consists of consecutive blocks; the first
+    block's step count is used, and copied to the others.
+    """
 
     def __init__(self, target: Target, blocks: Sequence[Piece]) -> None:
         param, first, state = blocks[0].param, blocks[0].start, target.state
         super().__init__(target, [Piece(param, first, blocks[-1].stop)])
         entry, (table,) = target.table.entries[param], self._tensors
         beside = state.beside(entry.vector, entry.offset + first, entry.offset + first + table.numel())
-        self._tables = [table, *(one.view(table.shape) for one in beside)]  # the table, then state of the same shape
+        # The table, then its optimizer state tensors of the same shape.
+        self._tables = [table, *(one.view(table.shape) for one in beside)]
         stamps = target.stamps.get(param)
         self._stamps = None if stamps is None else stamps[first // entry.row :][: len(table)]
         self._copies: list[tuple[torch.Tensor, torch.Tensor]] = []
@@ -62,7 +65,8 @@ class TableChunk(Chunk):
                 else:
                     self._run_rows(some)
                 if undo is not None:
-                    if number < len(parts) - 1 and len(self._cells) > 1:  # all parts must count as one step
+                    # Resets the step count, so that all parts of the gradient count as one step.
+                    if number < len(parts) - 1 and len(self._cells) > 1:
                         self._cells[1].copy_(self._places(undo)[1])
                         self.resume()
                     undo.advance(2 * place + 2)
@@ -70,8 +74,9 @@ class TableChunk(Chunk):
         return place
 
     def _parts(self, average: Average, undo: Undo | None, *, adds: bool) -> Sequence[PushedRows | Rows]:
-        """Returns the gradient's rows, split into parts whose old values fit into the undo area. ``adds``: the
-        optimizer only adds rows to the table, so they need not be averaged first."""
+        """Returns the sparse gradient, split into parts small enough that their rows can be backed up in ``undo``.
+        ``adds``: the optimizer only adds rows to the table, so they need not be averaged first.
+        """
         pushed = self._averaging.pushed(average) if adds else None
         if pushed is not None and (undo is None or pushed.most <= self._room(undo)):
             return [pushed]
@@ -94,12 +99,14 @@ class TableChunk(Chunk):
     # --- saving old values before a step ---
 
     def _room(self, undo: Undo) -> int:
-        """Returns for how many rows the undo area can store old values."""
+        """Returns how many rows, with their optimizer state, fit into the undo buffer."""
         each = sum(one.stride(0) * one.itemsize for one in self._tables) + 8
         return (len(undo.area) - self._rows_at - 64 * (2 + len(self._tables))) // each
 
     def _rows_places(self, undo: Undo) -> tuple[torch.Tensor, list[torch.Tensor]]:
-        """Returns tensors in the undo area for saved row numbers, and for the rows' values in each of ``_tables``."""
+        """Returns views of the undo buffer: one for row numbers, and one each for rows of the table and of its
+        state.
+        """
         if undo not in self._saved_rows:
             room, tables = max(1, self._room(undo)), self._tables
             sizes = [(torch.int64, room), *((one.dtype, room * one.stride(0)) for one in tables)]

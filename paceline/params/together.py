@@ -25,14 +25,16 @@ from paceline.params.optimizers import Group, MakeForGroups, StateItem
 from paceline.params.table import DTYPES, ParameterEntry, TensorTable
 
 _GROUP, _AS_SET = "group.", "="
-_ALONE = "group"  # key in a parameter's state; its value is 1 if the optimizer itself keeps no state for it
+_ALONE = "group"  # state key; its value is 1 if the parameter's state holds nothing but ``param_groups`` values
 _TRIED_STEPS = 4
 _WHY = "any worker may take the next step, so the optimizer's state must be tensors and numbers in shared memory"
 _FIX = "--pace local:8, where each worker has its own optimizer"
 
 
 def clone(source: Mapping[str, Any], kind: type, groups: list[Group]) -> optim.Optimizer:
-    """Like ``optimizers.clone``, but the state includes numbers that steps change in ``param_groups``."""
+    """Returns a new optimizer of class ``kind`` for ``groups``. Numbers that its steps change in ``param_groups`` are
+    kept in its state, so that workers can share them.
+    """
     for group, own in zip(groups, source.get("param_groups", ()), strict=False):
         for key in own.keys() - group.keys():  # hyper-parameters that cannot be sent to other processes
             group[key] = own[key]
@@ -46,7 +48,9 @@ def describe_state(
     kind: type,
     existing: Sequence[Mapping[str, Any]],
 ) -> tuple[StateItem, ...]:
-    """Like ``trial_steps.describe_state``, but includes numbers that steps change in ``param_groups``."""
+    """Finds by trial steps which state a custom optimizer keeps, including numbers that it changes in ``param_groups``.
+    Raises ConfigError if workers cannot share that state.
+    """
     make = partial(clone, source, kind)
     first = {entry.group: index for index, entry in reversed(list(enumerate(table.entries)))}
     found: list[StateItem] = []
@@ -72,7 +76,7 @@ def describe_state(
 
 
 def kept_with(items: Sequence[StateItem]) -> list[int]:
-    """Returns the index of each group's first parameter. The state of this parameter includes the group's numbers."""
+    """Returns the index of each group's first parameter, whose state also stores the group's hyper-parameters."""
     return [item.param for item in items if item.key == _ALONE]
 
 
@@ -86,7 +90,9 @@ def show_numbers(groups: list[Group], states: Mapping[Any, Mapping[str, Any]]) -
 
 
 def sort_out(groups: list[Group], states: dict[Any, dict[str, Any]], *, into_groups: bool = False) -> None:
-    """Removes values of ``param_groups`` from the optimizer's state. ``into_groups``: moves them to the groups."""
+    """Removes the ``param_groups`` values that are stored in the optimizer's state. If ``into_groups``, writes them
+    back to the groups.
+    """
     for group in groups:
         for tensor in group["params"]:
             numbers = _take_numbers(states, tensor)
@@ -95,8 +101,9 @@ def sort_out(groups: list[Group], states: dict[Any, dict[str, Any]], *, into_gro
 
 
 def forget_numbers(states: Sequence[dict[str, Any]], items: Sequence[StateItem]) -> None:
-    """Makes the next step use the numbers in loaded ``param_groups``, not those in ``states``, the optimizer state of
-    each parameter. ``items``: describes this state."""
+    """Makes the next step use the hyper-parameters in freshly loaded ``param_groups``, not their copies in ``states``,
+    the optimizer state of each parameter.
+    """
     for item in items:
         if item.key.startswith(_GROUP) and item.key.endswith(_AS_SET) and states[item.param]:
             states[item.param][item.key] = math.inf
@@ -113,8 +120,9 @@ def _in_training(groups: list[Group], source: Mapping[str, Any], kind: type) -> 
 def _can_be_handed_over(
     table: TensorTable, groups: list[Group], make: MakeForGroups, keys: frozenset[str], make_plain: MakeForGroups
 ) -> bool:
-    """True if the optimizer works when each step is taken by a new object, which gets only the shared state. Compares a
-    few steps, with one small parameter per group and number of dimensions. ``keys``: the names of the shared state."""
+    """True if a new optimizer object can take each step, given only the state entries named in ``keys``. Compares a few
+    such steps with those of a single object, on the smallest parameter per group and number of dimensions.
+    """
     tried = {(entry.group, len(entry.shape)): entry for entry in sorted(table.entries, key=lambda one: -one.size)}
     once, each = (_take_steps(list(tried.values()), groups, *how) for how in ((make_plain, None), (make, keys)))
     return all(torch.allclose(one, other, equal_nan=True) for one, other in zip(once, each, strict=True))

@@ -14,7 +14,8 @@ from paceline.params.optimizers import Group, StateItem, clone, restore
 from paceline.params.table import DTYPES, ParameterEntry, TensorTable, dtype_name
 from paceline.protocol.partition import ALIGN
 
-_SCALARS = ("step", "eta", "mu", "mu_product")  # state of torch's optimizers with one value for a whole parameter
+# Keys of torch's optimizer state that have one value for a whole parameter.
+_SCALARS = ("step", "eta", "mu", "mu_product")
 
 
 def describe_state(
@@ -25,9 +26,9 @@ def describe_state(
     *,
     elementwise: bool,
 ) -> tuple[StateItem, ...]:
-    """Returns the items of state that the optimizer keeps for each parameter: ``existing``, or from a trial step.
+    """Describes the optimizer's state for each parameter, from ``existing`` state or else from a trial step.
 
-    If the class treats all values alike (``elementwise``), one trial per group and dtype is enough. Raises ConfigError.
+    For an ``elementwise`` optimizer, one trial per group and dtype is enough. Raises ConfigError.
     """
     found: list[StateItem] = []
     known: dict[tuple[int, str], list[StateItem]] = {}
@@ -52,7 +53,7 @@ def probe(
     """Returns the items of state that a trial step creates for one parameter. The caller sets ``StateItem.param``.
     ``elementwise``: tries only a small part of the parameter."""
     shape = entry.shape if not elementwise else (ALIGN, entry.row) if entry.row else (ALIGN,)
-    # Ones, since some classes keep less state if a parameter or gradient is 0.
+    # The dummy is filled with ones, since some classes keep less state if a parameter or gradient is 0.
     dummy = torch.ones(shape, dtype=DTYPES[entry.dtype])
     dummy.grad = torch.ones_like(dummy)
     if entry.row:
@@ -73,7 +74,8 @@ def items_of(
             dtype = dtype_name(value.dtype, f"optimizer state {key!r}")
             if fused and key == "step":
                 dtype = "float32"  # fused kernels need float32, whatever torch's default dtype is
-            # True if the state has a value for each parameter value. Known by name if ``elementwise``, else by shape.
+            # True if this state has one value per parameter value. Decided by its key if ``elementwise``, else by its
+            # shape.
             like = key not in _SCALARS if elementwise else tuple(value.shape) == shape and shape != ()
             kind = "like" if like else "tensor"
             items.append(StateItem(0, key, kind, dtype, tuple(value.shape)))

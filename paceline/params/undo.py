@@ -1,8 +1,8 @@
 """Saves the values that a step is about to change, so that another process can finish the step if this one is killed.
 
-Parameters are updated in *chunks*. Each chunk is first copied to the process's undo area, and a counter records the
-progress. If the process dies, another process restores the unfinished chunk and continues, with the same result to the
-bit. steps.c saves a few values at a time itself.
+Parameters are updated in chunks. Each chunk is first copied to the process's undo buffer, and a counter records the
+progress. If the process dies, another process restores the unfinished chunk and continues, with a bitwise equal result.
+The C step (steps.c) makes its own backups, a few values at a time.
 """
 
 from __future__ import annotations
@@ -21,18 +21,21 @@ CHUNK_BYTES = 1 << 21
 BLOCK_VALUES = 1 << 17
 HEADER_WORDS = 8
 _NUMBER, _PROGRESS, _ROWS, _BEGUN = 0, 1, 2, 3
-_SLACK_BYTES = 4096  # room to align saved tensors to 64 bytes, and for SAVED_BYTES of steps.py
+_SLACK_BYTES = 4096  # extra room for aligning saved tensors to 64 bytes, and for the C step's backup
 
 
 class Undo:
-    """Old values (``area``, uint8[n]) and progress (``words``, zeros at first) of one process's update."""
+    """One process's undo buffer: backups of old values (``area``, uint8[n]) and progress counters (``words``, initially
+    zero), with which another process can finish its step.
+    """
 
     def __init__(self, words: memoryview[int], area: torch.Tensor) -> None:
         self._words, self.area = words, area
 
     def begin_update(self, number: int) -> int:
-        """Begins or continues the update of synchronous step or log entry ``number``. Returns the progress: 2n if n
-        chunks are done, 2n + 1 if the next chunk has begun and its old values are saved."""
+        """Begins or resumes update ``number``, and returns its progress: 2n if n chunks of parameters are done, 2n + 1
+        if the next chunk has been backed up and may be partly updated.
+        """
         words = self._words
         if words[_NUMBER] != number:
             words[_PROGRESS] = 0

@@ -1,11 +1,12 @@
-"""Decides whether to change the number of workers or servers, or the number of the pace, while a job runs.
+"""Decides whether to change a setting while a job runs: the number of workers or servers, the staleness bound, or the
+number of local steps.
 
 The laws
-  1. Two windows of time in a row must call for a change. Then the run has rest for the next REST windows.
+  1. Two measurement periods in a row must call for a change. After a change, the next REST periods are ignored.
   2. A change stays only if the run becomes GAIN times as fast; otherwise it is undone.
-  3. A number that has turned back once stays for the rest of the run. So does one that the user has changed meanwhile.
+  3. A setting that was changed back once is fixed for the rest of the run. So is a setting that the user has changed.
 
-``--adapt`` names the numbers that may change. Batch size, learning rate and codec never change.
+``--adapt`` names the settings that may change. Batch size, learning rate and codec never change.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 WORKERS, SERVERS, BOUND, LOCAL_STEPS = "workers", "servers", "bound", "local_steps"
-GAIN = 1.1  # as for `paceline plan`
+GAIN = 1.1  # the speed-up that a change must bring to be kept; `paceline plan` uses the same factor
 REST = 3
-_NEARLY = 0.2  # a core counts as idle although it is used this much
+_NEARLY = 0.2  # a core counts as idle if at most this fraction of it is used
 
 
 class Times(NamedTuple):
-    """The seconds that one worker has spent."""
+    """How many seconds one worker has spent computing, waiting for other processes, and exchanging gradients."""
 
     computing_s: float
     waiting_s: float
@@ -31,8 +32,8 @@ class Times(NamedTuple):
 
 @dataclass(frozen=True)
 class MeasuredWindow:
-    """What was measured in one window of time. ``numbers``: the value of each number that may change, by name.
-    ``idle``: how many cores were idle. ``free``: how many cores other programs have left to this run."""
+    """The measurements of one period of training. ``numbers``: the value of each adjustable setting, by name. ``idle``:
+    how many cores were idle. ``free``: how many cores other programs did not use."""
 
     numbers: Mapping[str, int]
     workers: Sequence[Times]
@@ -41,14 +42,15 @@ class MeasuredWindow:
     free: float = math.inf
 
     def share(self, *parts: str) -> float:
-        """Returns which share of their time all workers together spent on these parts, such as ``waiting_s``."""
+        """Returns the fraction of all workers' time that was spent in these fields of ``Times``, such as
+        ``waiting_s``."""
         spent_s = sum(getattr(worker, part) for worker in self.workers for part in parts)
         return float(spent_s / max(sum(map(sum, self.workers)), 1e-9))
 
 
 @dataclass(frozen=True)
 class Change:
-    """``reason`` tells users why ``value`` is better than ``before``, or why that must be tried."""
+    """A change of the setting ``name`` from ``before`` to ``value``. ``reason`` explains the change to the user."""
 
     name: str
     before: int
@@ -57,24 +59,25 @@ class Change:
 
 
 class Adapting:
-    """``limits``: the lowest and the highest value of each number that may change. The first value is between them."""
+    """Tunes settings such as the number of workers from the measured speed. ``limits``: the lowest and the highest
+    value of each setting that may change. The initial value must be within the limits."""
 
     def __init__(self, limits: Mapping[str, tuple[int, int]]) -> None:
         self._open = dict(limits)
         self._expected: dict[str, int] = {}
-        self._directions: dict[str, int] = {}  # of each number's first change: 1 or -1
-        self._tried: tuple[Change, float] | None = None  # the last change, and the speed before it
+        self._directions: dict[str, int] = {}  # setting -> direction of its first change: 1 (up) or -1 (down)
+        self._tried: tuple[Change, float] | None = None  # the last change, and the samples per second before it
         self._rest = 0
         self._last: MeasuredWindow | None = None
 
     def keep(self, name: str) -> None:
-        """Leaves this number as it is for the rest of the run."""
+        """Stops tuning the setting ``name`` for the rest of the run."""
         self._open.pop(name, None)
         if self._tried is not None and self._tried[0].name == name:
             self._tried = None
 
     def decide(self, window: MeasuredWindow) -> Change | None:
-        """Returns the change to make after this window, or None."""
+        """Returns the setting to change after this measurement period, or None."""
         for name, value in window.numbers.items():
             if self._expected.setdefault(name, value) != value:
                 self.keep(name)
@@ -84,7 +87,8 @@ class Adapting:
         last, self._last = self._last, window
         if last is None:
             return None
-        speed = max(last.samples_per_s, window.samples_per_s)  # an evaluation may have slowed down one of them
+        # the faster period: an evaluation may have slowed the other
+        speed = max(last.samples_per_s, window.samples_per_s)
         if self._tried is not None:
             (change, before), self._tried = self._tried, None
             if speed < GAIN * before:
@@ -110,8 +114,8 @@ class Adapting:
         return change
 
 
-# Each function below returns the value that a window calls for, and the reason. This is another value than the present
-# one only if the run could then become GAIN times as fast at best.
+# Each function below returns the value that the measurements suggest for one setting, and the reason. It suggests a new
+# value only if the run could become at least GAIN times as fast with it.
 
 
 def _workers(value: int, window: MeasuredWindow) -> tuple[int, str]:

@@ -1,12 +1,13 @@
-"""Describes optimizer steps that the run has taken, for row servers, which repeat them on the rows of embeddings.
+"""Describes the run's optimizer steps to the *row servers*, the processes that hold the rows of embedding tables. These
+servers apply the same steps to their rows.
 
-1. A worker sends its gradient of rows to all row servers before it sends its dense gradient. So when a step counts,
-   every server has the gradients of that step.
-2. Each request to a server names the newest steps that the worker knows of. The server applies those that it lacks, in
-   their order, before it answers. So no server waits for a worker, and a dead worker's gradient counts if its dense
-   gradient does.
-3. A worker's new gradient replaces its last one, in a request that names the step of the last one if there was any. So
-   each worker has at most one gradient that counts and is not applied, and a server lacks at most one step a worker.
+1. A worker sends its embedding gradient to all row servers before it sends its dense gradient. So when a step is taken,
+   every server already has the gradients of that step.
+2. Each request to a server lists the newest steps that the worker knows of. The server applies the missing steps in
+   order before it answers. So no server waits for a worker, and a dead worker's embedding gradient is used exactly if
+   its dense gradient is.
+3. A worker's new gradient replaces its previous one. The same request lists the step that used the previous gradient,
+   if any. So a server has at most one unapplied step for each worker.
 """
 
 from __future__ import annotations
@@ -20,17 +21,17 @@ from paceline.protocol.messages import Number
 
 class AppliedStep(msgspec.Struct, frozen=True, array_like=True):
     number: Number
-    weights: dict[Number, float]  # worker -> weight of its gradient in the average; empty if no gradient has counted
+    weights: dict[Number, float]  # worker -> weight of its gradient in the average; empty if the step used no gradient
 
 
 class RecentSteps(msgspec.Struct, frozen=True, array_like=True):
-    """The last steps of an optimizer, the oldest first. ``number``: how many it has taken."""
+    """An optimizer's last steps, the oldest first. ``number``: how many steps the optimizer has taken in all."""
 
     number: Number = 0
     steps: tuple[AppliedStep, ...] = ()
 
     def followed_by(self, newer: RecentSteps, most: int) -> RecentSteps:
-        """Returns the last ``most`` steps of both. Of two with the same number, keeps the one that was known first."""
+        """Appends the steps of ``newer`` that are not here yet, and returns the last ``most`` steps."""
         steps = (*self.steps, *(step for step in newer.steps if step.number > self.number))
         return RecentSteps(max(self.number, newer.number), steps[-most:])
 

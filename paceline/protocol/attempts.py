@@ -20,14 +20,15 @@ from dataclasses import dataclass
 
 from paceline.protocol.rounds import NORMS, Column, Waiting
 
-READY, DONE, FAILED = 1, 2, 3  # a worker's stages in an attempt; READY: it is about to form the process group
+READY, DONE, FAILED = 1, 2, 3  # a worker's stages in an all-reduce; READY: it is about to form the process group
 _FAILURES = 1 << 16  # limit of ``Attempt.failures``; a 64-bit word then has room for the numbers of 2^36 steps
 
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """One all-reduce of the gradients of ``members``. ``number``: the number of the gradient norm that needs it, or
-    ``number_of_push`` for a step. ``failures``: how many all-reduces for this optimizer had failed before."""
+    """One attempt to all-reduce the gradients of the workers ``members``. ``number``: identifies the gradient norm or
+    the step (``number_of_push``) that needs the average. ``failures``: how many all-reduces for this optimizer had
+    failed before."""
 
     number: int
     failures: int
@@ -39,30 +40,31 @@ class Attempt:
 
 
 def number_of_push(round_: int) -> int:
-    """Returns ``Attempt.number`` for step ``round_``. It is higher than the numbers of the step's gradient norms."""
+    """Returns the ID of the all-reduce for step ``round_``. It is higher than the IDs of the step's gradient norms."""
     return (round_ + 1) * NORMS
 
 
 def may_form(attempt: Attempt, stages: Column, is_lost: Callable[[int], bool]) -> bool | Waiting:
-    """Returns True when all members are about to form the process group, and False if one never will be: to form a
-    group with a dead member would block."""
+    """Returns True when all workers of the all-reduce are about to form the process group. Returns False if a worker
+    never will, since forming a group with a dead worker would block."""
     for worker in attempt.members:
         if is_lost(worker) or stages[worker] >= attempt.word(FAILED):
-            return False  # a worker that is in a later attempt never comes back to this one
+            return False  # the worker has died, has failed, or has already begun a later all-reduce
         if stages[worker] < attempt.word(READY):
             return Waiting(worker, f"worker {worker} is not ready to average gradients")
     return True
 
 
 def has_succeeded(attempt: Attempt, stages: Column, is_lost: Callable[[int], bool]) -> bool | Waiting:
-    """Returns whether all members have the average. ``is_lost``: True if the process that took part has died."""
+    """Returns whether all workers of the all-reduce have the average, or Waiting if that is not known yet.
+    ``is_lost(worker)``: True if the worker's process has died."""
     done, after = attempt.word(DONE), Attempt(attempt.number + 1, 0, ()).word(0)
     waiting: Waiting | None = None
     for worker in attempt.members:
-        was_lost = is_lost(worker)  # read before the stage, which a dead worker can no longer change
+        was_lost = is_lost(worker)  # read this before the stage: the stage of a dead worker is final
         stage = stages[worker]
         if stage == done or stage >= after:
-            continue  # a worker that is in a later attempt has seen this one succeed
+            continue  # the worker has the average, or has begun a later all-reduce after this one succeeded
         if stage > done or was_lost:
             return False
         waiting = waiting or Waiting(worker, f"worker {worker} has not averaged the gradients")

@@ -20,18 +20,19 @@ class Vote(NamedTuple):
 
 
 def audited_batch(seed: int, step: int, batches: int, share: float) -> int | None:
-    """Returns which of a step's ``batches`` is audited, or None. ``share``: the probability that one is."""
+    """Returns the index of the step's batch that is computed twice as a check, or None. ``batches``: the number of
+    batches in the step. ``share``: the probability that a step is checked."""
     drawn = int.from_bytes(blake2b(f"{seed} {step}".encode(), digest_size=8).digest())
     return drawn % batches if drawn >> 32 < share * 2**32 else None
 
 
 def right_digest(votes: Sequence[Vote]) -> int | None:
-    """Returns the digest that two different workers have computed, or None."""
+    """Returns the gradient hash on which two different workers agree, or None."""
     return next((a.digest for a in votes for b in votes if a.digest == b.digest and a.worker != b.worker), None)
 
 
 def wrong_workers(votes: Sequence[Vote]) -> list[int]:
-    """Returns the workers that have computed another gradient than the right one; none while that is not known."""
+    """Returns the workers whose gradient differs from the one on which two workers agree. Empty until two agree."""
     right = right_digest(votes)
     return [] if right is None else sorted({vote.worker for vote in votes if vote.digest != right})
 
@@ -41,7 +42,7 @@ def is_disputed(votes: Sequence[Vote]) -> bool:
 
 
 def next_voters(votes: Sequence[Vote], workers: Sequence[int]) -> list[int]:
-    """Returns the ``workers`` of which one must compute the batch next; none if the audit is over."""
+    """Returns the workers that may compute the audited batch next; one of them must. Empty if the audit is over."""
     voted = [vote.worker for vote in votes]
     if right_digest(votes) is not None or len(set(voted)) > 2 or len(votes) >= MOST_VOTES:
         return []

@@ -3,14 +3,14 @@
 Laws
   1. A worker *claims* a batch, computes it, and *stores* the gradient under the batch's number. A stored gradient
      outlives its worker. A claim does not: it counts only while the worker is a member of the step.
-  2. Of m members, the i-th has the batches i, i + m, ... When they are stored, it may take the free batches of slower
-     members, except their first ones.
-  3. When all gradients are stored and the audit is over (``audit.py``), a member *seals* the step. Nothing is stored
-     after that. Only then do the members meet in a round (``rounds.py``), which averages in the order of the batches.
-  4. A worker that an audit has found wrong gets no batch in that step, and its other gradients of the step are
-     computed again. After a second finding it gets no batch any more.
+  2. With m workers in the step, the i-th computes the batches i, i + m, ... After that it may take unclaimed batches of
+     slower workers, except each worker's first batch.
+  3. When all gradients are stored and the audit is over (``audit.py``), a worker *seals* the step. Nothing is stored
+     after that. Only then do the workers average the gradients (``rounds.py``), in the order of the batches.
+  4. If an audit finds a worker's gradient wrong, the worker gets no more batches in that step, and its other gradients
+     of the step are computed again. After a second wrong gradient, it never gets a batch again.
 
-A process may be killed between any two writes. Each method writes last the word that makes its other words count.
+A process may be killed between any two writes. So each method's last write is the one that makes the others valid.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from paceline.protocol.rounds import Waiting
 MOST_FINDINGS = 2
 _SEALED, _COUNT, _VOTED_IN, _VOTES, _FIRST_VOTE = range(5)
 _HEADER = _FIRST_VOTE + 2 * MOST_VOTES
-_ARRIVED, _CLAIM, _FINDINGS, _FOUND_IN = range(4)  # a worker's words
-_STORED, _BY, _DIGEST, _SETTINGS = range(4)  # a batch's words
+_ARRIVED, _CLAIM, _FINDINGS, _FOUND_IN = range(4)  # offsets of the integers that are stored for each worker
+_STORED, _BY, _DIGEST, _SETTINGS = range(4)  # offsets of the integers that are stored for each batch
 _EACH = 4
 
 
 class Turn(msgspec.Struct, frozen=True, array_like=True):
-    """Tells a worker which batch of the step to compute. It is member number ``place`` of ``members``.
+    """Tells a worker which batch of the step to compute. ``place``: its index among the step's ``members`` workers.
 
     ``is_spare``: the gradient is not needed. The worker has no batch of its own in this step, and computes one only so
     that its script steps its schedules like the others.
@@ -49,8 +49,9 @@ class Turn(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class OpenStep:
-    """``stamp``: identifies the step, above 0. ``count``: the number of its batches. ``audited``: one of them, or None.
-    ``takes_over``: True if a worker may take batches of slower ones."""
+    """A step whose batches are being computed. ``stamp``: its ID, above 0. ``count``: its number of batches.
+    ``audited``: the batch that is computed twice as a check, or None. ``takes_over``: True if a worker may take batches
+    of slower workers."""
 
     stamp: int
     count: int
@@ -63,8 +64,11 @@ def words_needed(workers: int, batches: int) -> int:
 
 
 class BatchClaims:
-    """``words``: shared memory, zeros at first. Hold the run's lock in the methods that write, and from a decision to
-    the write that follows from it. ``members``: the workers that take part in the step, lowest rank first."""
+    """Records which worker computes which batch of a step, in the shared memory ``words`` (zeros at first).
+
+    Hold the run's lock in the methods that write, and from a decision to the write that follows from it. The argument
+    ``members`` lists the workers that take part in the step, lowest rank first.
+    """
 
     def __init__(self, words: Words, workers: int) -> None:
         self._words, self._batches = words, _HEADER + _EACH * workers
@@ -93,13 +97,13 @@ class BatchClaims:
         return Waiting(voters[0], f"worker {voters[0]} has not audited batch {step.audited}") if voters else None
 
     def turn(self, step: OpenStep, worker: int, members: Sequence[int], batch: int | None) -> Turn:
-        """Returns the turn of ``worker`` that has claimed ``batch``; None: a spare turn."""
+        """Returns the message that tells ``worker`` to compute ``batch``. None: any batch, whose gradient is unused."""
         trusted = self._trusted(step, members)
         place = trusted.index(worker) if worker in trusted else 0
         return Turn(place % step.count if batch is None else batch, place, len(trusted), is_spare=batch is None)
 
     def _trusted(self, step: OpenStep, members: Sequence[int]) -> Sequence[int]:
-        """Returns the members that get batches. If an audit has found all wrong, all get some."""
+        """Returns the workers that get batches: those that have not failed an audit, or all if all have failed one."""
         return [worker for worker in members if not self._is_distrusted(step, worker)] or members
 
     def _is_distrusted(self, step: OpenStep, worker: int) -> bool:
@@ -111,19 +115,20 @@ class BatchClaims:
         by = self._words[start + _BY]
         if self._words[start + _STORED] != step.stamp:
             return False
-        # The votes decide on the audited batch. Nobody would check it if it were computed again after them.
+        # Keep the audited batch even if a faulty worker stored it: the audit corrects it, and would not check a later
+        # result.
         return batch == step.audited or by in trusted or not self._is_distrusted(step, by)
 
     # --- claims ---
 
     def claim(self, step: OpenStep, worker: int, batch: int | None) -> None:
-        """Notes that ``worker`` has come to this step, and computes ``batch``; None: no batch."""
+        """Records that ``worker`` has reached this step and computes ``batch`` (None: no batch)."""
         start = _HEADER + _EACH * worker
         self._words[start + _CLAIM] = 0 if batch is None else batch + 1
         self._words[start + _ARRIVED] = step.stamp
 
     def withdraw(self, worker: int) -> None:
-        """Notes that ``worker`` is in no step. Needs no lock."""
+        """Records that ``worker`` has left its current step, which frees its batch. Needs no lock."""
         self._words[_HEADER + _EACH * worker + _ARRIVED] = 0
 
     def has_arrived(self, step: OpenStep, worker: int) -> bool:
@@ -136,7 +141,8 @@ class BatchClaims:
     # --- gradients ---
 
     def must_store(self, step: OpenStep, batch: int, members: Sequence[int], vote: Vote) -> bool:
-        """True if the gradient that a worker has computed of its claimed batch belongs into the batch's slot."""
+        """True if a worker must store the gradient that it has computed of ``batch``: the batch has no valid gradient
+        yet, or an audit shows that the stored one is wrong."""
         if self.is_sealed(step):
             return False
         if not self._is_stored(step, batch, self._trusted(step, members)):
@@ -145,11 +151,12 @@ class BatchClaims:
         return is_right and self._words[self._batches + _EACH * batch + _DIGEST] != vote.digest
 
     def erase(self, batch: int) -> None:
-        """Call it before the batch's slot is written."""
+        """Marks the batch's gradient as missing. Call it before overwriting the gradient in shared memory."""
         self._words[self._batches + _EACH * batch + _STORED] = 0
 
     def store(self, step: OpenStep, batch: int, vote: Vote, settings: int) -> None:
-        """Notes that the batch's slot has the gradient of ``vote``. ``settings``: a hash of the hyper-parameters."""
+        """Records that the batch's gradient is in shared memory. ``vote``: the worker that computed it, and its hash.
+        ``settings``: a hash of the hyper-parameters."""
         words, start = self._words, self._batches + _EACH * batch
         words[start + _BY], words[start + _DIGEST], words[start + _SETTINGS] = vote.worker, vote.digest, settings
         words[start + _STORED] = step.stamp
@@ -166,7 +173,8 @@ class BatchClaims:
         return [Vote(words[at], words[at + 1]) for at in range(_FIRST_VOTE, _FIRST_VOTE + 2 * count, 2)]
 
     def vote(self, step: OpenStep, vote: Vote) -> list[int]:
-        """Adds a vote on the audited batch, after ``store``. Returns the workers that this vote proves wrong."""
+        """Records a worker's gradient hash for the audited batch. Returns the workers whose gradients this proves
+        wrong. Call it after ``store``."""
         words, before = self._words, self.votes(step)
         if len(before) == MOST_VOTES or audit.right_digest(before) is not None or self.is_sealed(step):
             return []
@@ -189,7 +197,7 @@ class BatchClaims:
     # --- the end of the step ---
 
     def seal(self, step: OpenStep) -> None:
-        """Call it when ``next_batch`` has returned None."""
+        """Marks the step as complete: no more gradients are stored. Call it when ``next_batch`` has returned None."""
         self._words[_COUNT] = step.count
         self._words[_SEALED] = step.stamp
 
@@ -198,5 +206,5 @@ class BatchClaims:
 
     @property
     def sealed_count(self) -> int:
-        """The number of batches in the last sealed step."""
+        """The number of batches in the last step whose gradients were all computed."""
         return self._words[_COUNT]

@@ -30,7 +30,7 @@ from paceline.protocol.server_changes import Servers, replaced
 
 @dataclass
 class _Worker:
-    is_coming: bool = False  # added to the running job, and not training yet
+    is_coming: bool = False  # the worker was added to the running job, and does not train yet
     is_leaving: bool = False  # the launcher has asked the worker to leave the run
     has_finished: bool = False  # the user's script has ended
     has_ended: bool = False  # the worker's process has ended, and will not be replaced
@@ -42,7 +42,8 @@ class _Worker:
 
     @property
     def makes_progress(self) -> bool:
-        """True after two reports of finished steps, since a worker also sends a report when it ends."""
+        """True if the worker has reported finished steps twice. One report proves nothing: a dying worker sends one
+        too."""
         return self.step_reports > 1
 
 
@@ -64,7 +65,8 @@ class Coordinator:
         self._workers = {rank: _Worker() for rank in range(workers)}
         self._party_deaths: dict[int, int] = {}  # data owner -> how many times in a row its process has died
         self._exceptions: set[str] = set()  # texts of all exceptions that the workers' scripts have raised
-        self._asked: dict[int, dict[int, messages.Wrap]] = {}  # unanswered requests: call number -> rank -> request
+        # collective calls that wait for more workers: call number -> rank -> request
+        self._asked: dict[int, dict[int, messages.Wrap]] = {}
         self._given: dict[int, messages.Wrap] = {}  # collective calls that have their shared memory: number -> request
         self._wraps = 0
 
@@ -94,7 +96,7 @@ class Coordinator:
         return [rank for rank, worker in self._workers.items() if worker.has_finished and not worker.is_leaving]
 
     def has(self, rank: int) -> bool:
-        """True if this worker belongs to the run, and is not lost for good."""
+        """True if this worker belongs to the run. False also if it has died and will not be replaced."""
         return rank in self._workers and not self._workers[rank].is_lost
 
     def handle(self, event: CoordinatorEvent) -> list[Effect]:
@@ -215,7 +217,7 @@ class Coordinator:
             return [Tell("raised", _told_of("worker", rank, failure), "worker", rank)]
         elif failure.kind == "Poisoned":
             worker.poisoned += 1
-        elif failure.kind != "WorkersLost":  # WorkersLost: a remote worker has died, and may be replaced
+        elif failure.kind != "WorkersLost":  # WorkersLost: a worker on another host has died, and may be replaced
             return self._fail("worker", rank, failure)
         worker.failure = failure
         return []
@@ -223,7 +225,8 @@ class Coordinator:
     def _worker_died(self, rank: int, worker: _Worker, end: messages.Exited) -> list[Effect]:
         lost = _describe_death(f"worker {rank}", end)
         if not worker.has_finished and not self._failed:
-            is_remote = worker.failure is not None and worker.failure.kind == "WorkersLost"  # its machine may come back
+            # a worker on another host was lost; its machine may come back
+            is_remote = worker.failure is not None and worker.failure.kind == "WorkersLost"
             then = "its place is kept" if is_remote else "another takes its place"
             failure, worker.failure = worker.failure or lost, None
             is_told = failure.what.partition(" raised ")[2] in self._exceptions
@@ -237,13 +240,13 @@ class Coordinator:
             return self._has_left(rank)
         if not self._have_all_ended:
             return []
-        if self._wraps or self.parties:  # no warning: with data owners, a script that only predicts needs no run.wrap
+        if self._wraps or self.parties:  # no warning in vertical federated learning, where a script may only predict
             return [StopServers()]
         return [Tell("warning", _never_wrapped(len(self._workers))), StopServers()]
 
     def _replace(self, rank: int, worker: _Worker, what: str, failure: messages.Failed, then: str) -> list[Effect]:
         """Replaces a worker that has died, lets the other workers continue without a replacement, or fails the run.
-        ``then``: what the user is told of the replacement."""
+        ``then``: the end of the message to the user, which says how the worker is replaced."""
         for asked in self._asked.values():
             asked.pop(rank, None)
         self._asked = {number: asked for number, asked in self._asked.items() if asked}
@@ -277,7 +280,7 @@ class Coordinator:
         return effects or self._fail_by_death("server", end.rank, _repeated(lost, deaths))
 
     def _party_died(self, end: messages.Exited) -> list[Effect]:
-        """Replaces the dead process of a data owner, unless all workers have ended."""
+        """Restarts the dead process of a data owner (vertical federated learning), unless all workers have ended."""
         if end.status == 0 or self._failed or self._have_all_ended:
             return []
         lost = _describe_death(f"party {self.parties[end.rank]}", end)

@@ -23,7 +23,7 @@ ALL = 1 << 40  # used as a number of batches: all batches of a worker's part
 
 class Deal(NamedTuple):
     """One worker's part of an epoch's remaining batches: part ``rank`` (-1: none) of ``workers`` equal parts.
-    ``before``: for each earlier division of this epoch, how many batches of each part were trained on."""
+    ``before``: for each earlier division of the epoch among workers, how many batches of each part were trained on."""
 
     rank: int
     workers: int
@@ -32,9 +32,11 @@ class Deal(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Dealt:
-    """How an epoch's batches were divided among workers, in divisions ``first`` to ``newest``. ``sharers``: the workers
-    in the first division. ``outs``: for each worker that was lost, the last division that includes it, and how many
-    batches of its part were trained on."""
+    """The history of how one epoch's batches were divided among workers; they are divided again when a worker is lost.
+
+    ``first``, ``newest``: the numbers of the first and the last division. ``sharers``: the workers in the first
+    division. ``outs``: lost worker -> (the last division that includes it, how many of its batches were trained on).
+    """
 
     first: int
     newest: int
@@ -76,8 +78,8 @@ def is_at_tail(worker: int, loader: int, number: int, board: rounds.BoardState) 
 
 
 def more_of_pass(worker: int, board: rounds.BoardState) -> bool | rounds.Waiting:
-    """For a worker that has read its batches of an epoch. True if the remaining batches are divided again, since a
-    worker was lost. False if the epoch is over.
+    """Returns True if a worker that has read its batches of an epoch gets more, since a lost worker's batches are
+    divided again. Returns False if the epoch is over.
 
     Confirm the result with ``deal_over``, unless the status board already has this decision.
     """

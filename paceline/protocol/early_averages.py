@@ -1,15 +1,15 @@
 """Decides whether an all-reduce that began during backward gives the average of a step.
 
-Who takes part in a step, and with which weights, is known only when all workers have announced their gradients. To
-begin earlier, workers *expect* the next step to be like the last one:
+The workers of a step and their weights are known only when all workers have announced their gradients. To begin
+earlier, workers *expect* the next step to have the same workers and weights as the last one:
 
   1. They expect so if each gradient of the last step came from one backward pass, and no script changed it afterwards.
   2. Then each worker starts the all-reduce of a bucket of gradients as soon as backward has computed them.
   3. Before it announces its gradient, it publishes whether all buckets are started, with the final values.
-  4. If that is so for all workers, and the step is as expected, the sums are the average. Otherwise each worker starts
-     its other buckets too, so that no collective stays open, and all average again.
+  4. If all workers have done so, and the step is as expected, the result is the average. Otherwise each worker starts
+     its other buckets too, so that no collective stays open, and all workers average again.
 
-All workers of a process group have taken the last step together, so they expect the same.
+All workers of a process group have taken the last step together, so they have the same expectation.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ _FINAL, _STARTED = 1, 2
 
 @dataclass(frozen=True, slots=True)
 class Expected:
-    """``group``: the name of the process group that averages. ``shares``: each worker's weight, None without one."""
+    """The workers and weights that the next step is expected to have. ``group``: the name of their process group.
+    ``shares``: each worker's weight in the average; None for a worker without a gradient."""
 
     group: str
     shares: tuple[float | None, ...]
@@ -35,12 +36,13 @@ def word(round_: int, *, is_final: bool, has_started: bool) -> int:
 
 
 def is_told(told: int, round_: int) -> bool:
-    """True if ``told`` is what a worker has published for step ``round_``."""
+    """True if ``told``, the all-reduce status that a worker has published, belongs to step ``round_``."""
     return told // 4 == round_
 
 
 def may_expect(round_: int, words: Sequence[int]) -> bool:
-    """True if the next step may begin during backward. ``words``: of all workers in step ``round_``."""
+    """True if the next step's all-reduce may begin during backward. ``words``: the status that each worker has
+    published for step ``round_``."""
     return all(one in (round_ * 4 + _FINAL, round_ * 4 + _FINAL + _STARTED) for one in words)
 
 

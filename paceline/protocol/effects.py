@@ -50,14 +50,14 @@ class AddProcess(msgspec.Struct, frozen=True):
 
 
 class AskToLeave(msgspec.Struct, frozen=True):
-    """Ask this worker to leave the run: after its next step with ``--assign lease``, else after the epoch."""
+    """Ask this worker to leave the run: after its next step with ``--assign lease``, else at the end of the epoch."""
 
     rank: int
 
 
 class SetServers(msgspec.Struct, frozen=True):
-    """Announce the parameter servers that update the parameters from now on. ``crew``: their number, as encoded by
-    protocol/crew.py. Servers with rank ``kept`` or higher must leave the run."""
+    """Announce which parameter servers update the parameters from now on. ``crew``: how many servers do so, encoded as
+    in protocol/crew.py. Servers with rank ``kept`` or higher must leave the run."""
 
     crew: int
     kept: int

@@ -1,6 +1,6 @@
 """Decides from the gradient norms of the layers when to warn that they vanish or explode.
 
-The norms of single steps jump, so a line through the logarithms of the last few is extended into the future.
+The norms of single steps are noisy, so a line is fitted to the logarithms of the last few and extrapolated.
 """
 
 from __future__ import annotations
@@ -10,14 +10,17 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
-LOOKS = 5  # number of measurements that the line goes through, and that it is extended by
-GROWN, EXPLODED = 10.0, 1000.0  # norm now, and soon, in multiples of the model's usual norm
-SMALL, VANISHED = 1e-4, 1e-6  # norm now, and soon, as a share of the largest layer's norm
+LOOKS = 5  # the trend is fitted to this many measurements, and extrapolated as far into the future
+# a gradient explodes if its current and its predicted norm are these multiples of the model's usual norm
+GROWN, EXPLODED = 10.0, 1000.0
+# a gradient vanishes if its current and its predicted norm are below these fractions of the largest layer's norm
+SMALL, VANISHED = 1e-4, 1e-6
 _TINY, _HUGE = 1e-30, 1e30
 
 
 class Danger(NamedTuple):
-    """``kind``: "vanish" or "explode". ``ratio``: the layer's norm now, relative to what it is compared with."""
+    """A layer whose gradient is about to "vanish" or "explode" (``kind``). ``ratio``: its norm, divided by the largest
+    layer's norm (vanish) or by the model's usual norm (explode)."""
 
     layer: str
     kind: str
@@ -27,9 +30,9 @@ class Danger(NamedTuple):
 def danger(looks: Sequence[Mapping[str, float | None]]) -> Danger | None:
     """Returns the layer whose gradient is about to vanish or explode, the worst one if there are several.
 
-    ``looks``: the norm of each layer at all measurements so far, the newest last. None stands for infinity. A gradient
-    vanishes if it becomes tiny beside those of other layers: all of them shrink in a model that has learnt its task.
-    It explodes if it grows far above the usual norm of the whole model: a layer that begins with zeros may grow.
+    ``looks``: the norm of each layer at all measurements so far, the newest last. None stands for infinity. To vanish,
+    a gradient must become tiny compared with other layers, since all gradients shrink when a model converges. To
+    explode, it must far exceed the whole model's usual norm, since a layer that begins with zeros may grow a lot.
     """
     if len(looks) < LOOKS:
         return None
@@ -54,7 +57,7 @@ def _bounded(norm: float | None) -> float:
 
 
 def _extended(values: Sequence[float]) -> tuple[float, float]:
-    """Fits an exponential curve. Returns its value at the last measurement, and as many measurements later."""
+    """Fits an exponential curve to ``values``. Returns its value at the last one, and ``len(values)`` steps later."""
     logs, middle = [math.log(value) for value in values], (len(values) - 1) / 2
     slope = sum((place - middle) * log for place, log in enumerate(logs)) / sum(
         (place - middle) ** 2 for place in range(len(logs))

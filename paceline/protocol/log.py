@@ -38,10 +38,12 @@ _CREW = 8
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A change to the parameters. Worker ``by`` has appended it to the log. ``version``: the number of optimizer steps
-    up to this entry. ``staleness``: how many steps are newer than the parameters that the gradients were computed on.
-    ``members``: the workers whose gradients are applied. ``crew``: the parameter servers that apply the entry
-    (protocol/crew.py); 0 if workers do."""
+    """A log entry: one change to the parameters, appended by worker ``by``.
+
+    ``version``: the number of optimizer steps up to this entry. ``staleness``: how many steps were applied since the
+    gradients' parameters were read. ``members``: the workers whose gradients are applied. ``crew``: encodes the
+    parameter servers that apply the entry (protocol/crew.py); 0 if workers apply it.
+    """
 
     number: int
     kind: int
@@ -67,7 +69,8 @@ def words_needed(workers: int) -> int:
 
 
 class Log:
-    """The log in the shared memory ``words``, which are zeros at first. Write only while holding the run's lock.
+    """The ordered log of asynchronous optimizer steps, in the shared memory ``words`` (zeros at first). Write only
+    while holding the run's lock.
     ``kept``: the same memory, but changes made through ``kept`` are undone if the writer dies (memory/journal.py)."""
 
     def __init__(self, words: Words, workers: int, kept: Words | None = None) -> None:
@@ -97,8 +100,8 @@ class Log:
 
     @property
     def crew(self) -> tuple[int, int]:
-        """(first, size): from log entry ``first`` on, ``size`` parameter servers apply each entry. Without the run's
-        lock, read ``seen`` first; the answer then holds up to that entry."""
+        """A pair (first, size): from log entry ``first`` on, ``size`` parameter servers apply each entry. Without the
+        run's lock, read ``seen`` first; the pair is then valid up to entry ``seen``."""
         word = self.words[_CREW]
         return word >> 16, crew_size(word)
 
@@ -133,7 +136,7 @@ class Log:
         return Entry(number, kind & 0xFF, by, version, staleness, self._read_set(start + 4), kind >> 8)
 
     def fate(self, worker: int) -> Fate:
-        """Returns the last log entry that includes this worker. It may change until ``seen`` has reached its number."""
+        """Returns the last log entry that includes this worker. The result is final once the entry is published."""
         start = self._fates + worker * _FATE
         words = self.words
         return Fate(words[start], words[start + 1], words[start + 2], words[start + 3])

@@ -27,15 +27,16 @@ class Wrap(Message, frozen=True, tag=1):
     """A worker asks for the shared memory of a collective call, such as ``run.wrap``. Answer: Memory, or Stop."""
 
     number: int  # the number of the collective call; each worker counts its calls from 1
-    kind: str  # "exchange" (memory for an optimizer's gradients), "copy" (a broadcast from worker 0), ...
+    kind: str  # "exchange" (memory for an optimizer's gradients), "copy" (for a broadcast from worker 0), ...
     spec: bytes  # describes the tensors and the optimizer; all workers send the same description
     size_bytes: int
     what: str  # describes the memory in messages to the user
-    by_place: tuple[tuple[int, int, int], ...] = ()  # memory areas, one per worker: (start, size of each, their number)
+    # ranges with an area for each worker: (offset, bytes of an area, number of areas)
+    by_place: tuple[tuple[int, int, int], ...] = ()
     place: str = ""  # where the script made the call, such as ``run.wrap at train.py:41``
 
 
-SUMS = 1 << 20  # the ``Wrap.number`` for the shared memory of run.sum, which workers may request at any time
+SUMS = 1 << 20  # the call number under which workers request the shared memory of run.sum, at any time
 
 
 class Memory(Message, frozen=True, tag=2):
@@ -151,8 +152,8 @@ class ZygoteReady(Message, frozen=True, tag=13):
 
 
 class CheckpointPart(Message, frozen=True, tag=14):
-    """A process sends its part of checkpoint ``number``, made at ``step``. The file descriptor is memory with the
-    tensors.
+    """A process sends its part of checkpoint ``number``, made at ``step``. The attached file descriptor refers to
+    shared memory with the tensors.
 
     ``layout`` is msgpack: {file name: {tensor name: (dtype, shape, offset)}} and {file name: JSON}, without suffixes.
     """
@@ -163,13 +164,14 @@ class CheckpointPart(Message, frozen=True, tag=14):
 
 
 class RowServers(Message, frozen=True, tag=61):
-    """A worker tells where the servers of its embeddings are: ``ServedTables``, encoded."""
+    """A worker reports the servers that hold its embedding tables. ``told``: an encoded ``ServedTables``."""
 
     told: bytes
 
 
 class Joined(Message, frozen=True, tag=40):
-    """A worker that was added to the run now trains, from epoch ``epoch`` on. Or: a parameter server is ready."""
+    """Sent by an added worker when it begins to train, in epoch ``epoch``, and by a parameter server when it is
+    ready."""
 
     epoch: int
 
@@ -182,8 +184,8 @@ class Scale(Message, frozen=True, tag=41):
 
 
 class MachineChanged(Message, frozen=True, tag=60):
-    """With ``--hosts``, the machine of worker ``rank`` is back, or lost. Answer: Scaled, a refusal until the run has
-    taken the worker in, or has given it up."""
+    """Reports that the machine of worker ``rank`` is lost or is back (``--hosts``). Answer: Scaled, which is a refusal
+    until the run has added the worker again, or has stopped waiting for it."""
 
     rank: Number
     machine: str
@@ -191,7 +193,8 @@ class MachineChanged(Message, frozen=True, tag=60):
 
 
 class Scaled(Message, frozen=True, tag=42):
-    """The launcher's answer to Scale: lines for the user in ``told``, or a refusal in the fields of Failed."""
+    """The launcher's answer to ``paceline scale``. ``told``: lines to print. If the launcher refuses, the other fields
+    describe the error, as in Failed."""
 
     told: tuple[str, ...] = ()
     kind: str = ""
@@ -212,8 +215,11 @@ class Alarm(Message, frozen=True, tag=15):
 
 
 class Reads(Message, frozen=True, tag=43):
-    """Reports which data a worker's loader reads, so that the launcher can compare workers. ``fingerprint``: a hash of
-    the whole dataset, or with ``is_batch`` of a stream's first batch, or of the order of samples in this ``epoch``."""
+    """Reports which data a worker's loader reads, so that the launcher can compare workers.
+
+    ``fingerprint``: a hash of the whole dataset, of a stream's first batch (``is_batch``), or of the order of the
+    samples in this ``epoch``.
+    """
 
     loader: int
     fingerprint: int
@@ -230,8 +236,8 @@ class Writes(Message, frozen=True, tag=45):
 
 
 class WeightsLoaded(Message, frozen=True, tag=47):
-    """The script has loaded weights into the model at ``line``. ``place``: a hash of that line, the same on all
-    workers. ``time``: how many times the line has done this. ``fingerprint``: a hash of the weights."""
+    """The script has loaded weights into the model at its source ``line``. ``place``: a hash of that line, the same on
+    all workers. ``time``: how many times this line has loaded weights. ``fingerprint``: a hash of the weights."""
 
     place: int
     time: int
@@ -247,9 +253,11 @@ class Computes(Message, frozen=True, tag=48):
 
 
 class SameSamples(Message, frozen=True, tag=49):
-    """Reports the gradient that a worker has computed after some ``epochs`` from samples which others use, too.
-    ``mark``: a hash of the samples.
-    ``gradient``: sums of its values. ``noise``: by how much it differs from the worker's next gradient of them."""
+    """Reports a worker's gradient on samples that other workers use too, so that the launcher can compare the workers.
+
+    ``epochs``: how many epochs came before. ``mark``: a hash of the samples. ``gradient``: sums of the gradient's
+    values. ``noise``: how much the gradient changes when the worker computes it again.
+    """
 
     epochs: int
     mark: int
@@ -259,7 +267,7 @@ class SameSamples(Message, frozen=True, tag=49):
 
 class Plateau(Message, frozen=True, tag=50):
     """``ReduceLROnPlateau`` has set the learning ``rate`` at this ``line`` of the script. ``place``: a hash of the
-    line, the same on all workers. ``time``: how many losses the scheduler has got."""
+    line, the same on all workers. ``time``: how many times the scheduler has been stepped."""
 
     place: int
     time: int
@@ -268,7 +276,7 @@ class Plateau(Message, frozen=True, tag=50):
 
 
 class Stands(Message, frozen=True, tag=46):
-    """The worker's script waits for other workers in this call, such as ``run.sum at train.py:41``."""
+    """Reports where the worker's script waits for other workers. ``place``: such as ``run.sum at train.py:41``."""
 
     place: str
 
@@ -280,14 +288,14 @@ class Interrupt(Message, frozen=True, tag=33):
 
 
 class LongMessage(Message, frozen=True, tag=36):
-    """Replaces a message that is too long for a socket. The first file descriptor is memory with the message."""
+    """Stands in for a message that is too long for a socket. The first attached file descriptor holds the message."""
 
     size_bytes: int
 
 
 class Kept(Message, frozen=True, tag=16):
-    """A worker sends its script's state, such as schedulers, to the new worker ``rank``, which has sent request
-    ``number``. The file descriptor, if any, is memory with the state's tensors; ``layout`` describes them."""
+    """A worker sends its script's state, such as schedulers, to the new worker ``rank``, in answer to request
+    ``number``. The attached file descriptor, if any, holds the state's tensors; ``layout`` describes them."""
 
     rank: int
     number: int

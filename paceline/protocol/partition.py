@@ -69,8 +69,9 @@ def grid(
     grains: Sequence[int] = (),
     tables: Container[int] = (),
 ) -> tuple[Piece, ...]:
-    """Divides each share that ``partition`` returns into blocks of at most ``most`` values. Parameters in
-    ``tables`` (with sparse gradients) are cut only between shares. With ``whole``, each parameter is one block."""
+    """Divides the parameters into ``parts`` equal shards, and each shard into blocks of at most ``most`` values.
+    Returns the blocks. Parameters in ``tables`` (with sparse gradients) are cut only between shards. With ``whole``,
+    each parameter is one block."""
     assert most >= ALIGN, "blocks of less than a line"
     if whole:
         return tuple(Piece(param, 0, padded(size)) for param, size in enumerate(sizes) if size)
@@ -84,7 +85,7 @@ def grid(
 
 
 def deal(blocks: Sequence[Piece], parts: int) -> tuple[tuple[Piece, ...], ...]:
-    """Divides ``blocks`` into ``parts`` contiguous shares. A block belongs to the share in which its middle lies."""
+    """Divides the parameter ``blocks`` into ``parts`` contiguous shards. A block goes to the shard with its middle."""
     lines = sum(block.stop - block.start for block in blocks) // ALIGN
     ends = [lines * (part + 1) // parts * ALIGN for part in range(parts)]
     shares: list[list[Piece]] = [[] for _ in range(parts)]

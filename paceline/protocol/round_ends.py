@@ -12,8 +12,9 @@ from paceline.protocol.rounds import BoardState, Column, Waiting, WaitOver, clos
 
 
 def steppers(contributors: Sequence[int], mirrored: Sequence[bool]) -> tuple[int, ...]:
-    """Returns the workers that update the coordinator's parameters, a share each. ``mirrored[i]``: ``contributors[i]``
-    is on a host that updates its own full copy. These workers get a share only if no others contribute."""
+    """Returns the workers that each update one shard of the coordinator's parameters. ``contributors``: the workers
+    with a gradient for this step. ``mirrored[i]``: True if ``contributors[i]`` is on a host that updates its own full
+    copy. Such workers get a shard only if there are no others."""
     beside_coordinator = tuple(worker for worker, is_apart in zip(contributors, mirrored, strict=True) if not is_apart)
     return beside_coordinator or tuple(contributors)
 
@@ -28,8 +29,9 @@ class Rescue:
 def all_stepped(
     number: int, stepped: Column, contributors: Sequence[int], since: Column, me: int, of_round: int | None = None
 ) -> WaitOver | Waiting | Rescue:
-    """Returns Closed if all workers have updated their shares of the parameters in step ``number``. Returns Rescue if
-    worker ``me`` must update a dead worker's share. For gradient norm ``number``, ``of_round`` is the norm's step."""
+    """Returns WaitOver if all workers have updated their shards of the parameters in step ``number``. Returns Rescue if
+    worker ``me`` must update a dead worker's shard. If ``number`` identifies a gradient norm, ``of_round`` is the
+    norm's step."""
     dead = [worker for worker in contributors if since[worker] > (number if of_round is None else of_round)]
     rescuer = next(worker for worker in contributors if worker not in dead)
     for worker in contributors:
@@ -97,7 +99,7 @@ def _is_over(
 
 
 def reached(number: int, column: Column, members: Sequence[int]) -> WaitOver | Waiting:
-    """Returns Closed if all ``members`` (workers or servers) have reached ``number`` in ``column``, else Waiting."""
+    """Returns WaitOver if ``column[member]`` has reached ``number`` for all these workers or servers, else Waiting."""
     for member in members:
         if column[member] < number:
             return Waiting(member, f"member {member} is not done with round {number}")
@@ -105,8 +107,8 @@ def reached(number: int, column: Column, members: Sequence[int]) -> WaitOver | W
 
 
 def at_work(number: int, stepped: Column, servers: Sequence[int], crew: Column) -> Sequence[int]:
-    """Returns the servers that update the parameters in step ``number``, or only server 0 if their number is unknown.
-    Server 0 writes this number to ``crew[0]`` when it has updated its share."""
+    """Returns the servers that update the parameters in step ``number``, or only server 0 while their count is unknown.
+    Server 0 writes the count to ``crew[0]`` when it has updated its shard."""
     if not servers or stepped[servers[0]] < number:
         return servers[:1]
     return servers[: crew[0]]

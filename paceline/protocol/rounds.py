@@ -47,9 +47,9 @@ from typing import Protocol, TypeAlias
 Column: TypeAlias = "Sequence[int] | memoryview[int]"
 
 PRESENT, LEFT, AWAY = 0, 1, 2  # the worker runs, has ended, or has died and will be replaced
-NEVER = 2**63 - 1  # the next synchronous step of a dead worker: a number that is never reached
+NEVER = 2**63 - 1  # stored as a dead worker's next step: a step number that is never reached
 NORMS = 1 << 10  # the i-th gradient norm (from 1) that is computed in step r has number r * NORMS + i
-APART = 2  # value of ``Board.evaluated``: workers do not wait for each other at the end of this loader
+APART = 2  # a value of ``Board.evaluated``: each worker reads this loader without waiting for the others
 
 # Values of ``Board.parked``. 0: the worker does not wait. At the end of an epoch: the loader's number + 1, plus flags.
 # EMPTY: the worker got no batch. TAIL: other workers may return batches. DEAL: batches may be divided again.
@@ -66,7 +66,7 @@ class BoardState(Protocol):
     # One value for each worker, by rank.
     gone: Column  # PRESENT (the worker runs), LEFT (it has ended) or AWAY (it has died and will be replaced)
     parked: Column  # 0, or the number + 1 of the loader whose epoch the other workers must finish first
-    out: Column  # 1: steps do not wait for the worker. Follows from the other columns (``who_is_out.py``)
+    out: Column  # 1: steps do not wait for the worker. ``who_is_out.py`` computes this from the rest of the state
     deaths: Column  # how many times the worker's process has died
     settled: Column  # how many of the worker's deaths were cleaned up by other workers
     leaving: Column  # 1: the launcher has asked the worker to leave the run
@@ -74,7 +74,7 @@ class BoardState(Protocol):
     coming: Column  # 1: the worker was added to the running job and does not train yet
     ended: Column  # 0 while the worker trains. 1: training has ended. 2: Ctrl-C has ended it.
     asks: Column  # counts a joining worker's requests for the state of other workers' scripts
-    answers: Column  # equal to ``asks`` when the joining worker's request is answered
+    answers: Column  # equals the worker's value in ``asks`` once its request for other scripts' state is answered
 
     # One value for each loader.
     evaluated: Column  # 1: a worker has evaluated on the loader. 2: workers do not wait for each other at its end
@@ -82,14 +82,14 @@ class BoardState(Protocol):
     returned: Column  # number of unused batches that workers have returned for others to take
     drained: Column  # how many epochs over the loader have no batch left for any worker
 
-    # Two values for each loader: one for even epochs, one for odd epochs (``place_of``).
+    # Two values for each loader: one for even epochs, one for odd epochs (``place_of`` gives the index).
     deals: Column  # a counter that rises each time that the epoch's batches are divided among the workers
     lost: Column  # 1: the epoch's batches must be divided again, since a worker has died and will not be replaced
 
-    exits: Column  # one value, which rises before any worker goes out
+    exits: Column  # a single counter, which rises each time before steps stop waiting for a worker
     width: int  # the highest rank that any worker has had so far, plus 1
     joins: int  # how many workers were added to the running job and have begun to train
-    common: int  # the value of ``Waiting.on`` if a change by any worker or server may end the wait
+    common: int  # stands in for a rank in ``Waiting.on`` if a change by any worker or server may end the wait
 
     def passes(self, loader: int) -> Column:
         """Returns how many epochs over the loader each worker has finished."""
@@ -104,7 +104,8 @@ class WaitOver:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """The caller must ask again when worker or server ``on`` has published a change. ``reason`` explains the wait."""
+    """Result of a check that cannot be decided yet. The caller must check again when worker or server ``on`` has
+    changed its state. ``reason`` explains the wait."""
 
     on: int
     reason: str
@@ -129,14 +130,14 @@ def close_round(
             is_missing = seen[worker] < number and (since[worker] <= first or _died_before(worker, first, since, asked))
             if is_missing and not is_out(worker, board):
                 return Waiting(worker, f"worker {worker} has not pushed round {number}")
-        # The answer is valid only if no worker has gone out or pushed during these checks.
+        # Repeat the check if a worker has completed its gradient or dropped out of the step meanwhile.
         if (board.exits[0], list(pushed)) == (exits, seen):
             return WaitOver(contributors)
 
 
 def _died_before(worker: int, number: int, since: Column, asked: Column) -> bool:
-    """True if the worker died before step ``number``. The step waits until the worker is out and its unused batches are
-    returned, since other workers may read these batches and take part in the step."""
+    """True if the worker died before step ``number``. The step must wait until the worker's unused batches are
+    returned, since other workers may read these batches and then take part in the step."""
     return since[worker] == NEVER and asked[worker] // NORMS < number
 
 
@@ -158,7 +159,7 @@ def place_of(loader: int, number: int) -> int:
 
 
 def may_continue(worker: int, board: BoardState) -> bool | Waiting:
-    """True if a worker that is parked at the end of an epoch may continue."""
+    """True if a worker that waits at the barrier at the end of an epoch may continue."""
     return not is_out(worker, board) or Waiting(board.common, "other workers have not finished their parts of the data")
 
 
@@ -188,9 +189,11 @@ def is_drained(loader: int, number: int, board: BoardState) -> bool:
 
 
 def quorum_met(count: int, offered: Sequence[int], board: BoardState) -> WaitOver | Waiting:
-    """For ``--pace quorum``: returns the workers whose gradients the next step averages, or Waiting. ``offered``: the
-    workers whose gradients are ready. The step begins when these are ``count`` workers, or all that can still send a
-    gradient. Call it while holding the run's lock."""
+    """For ``--pace quorum``: returns the workers whose gradients the next step averages, or Waiting.
+
+    ``offered``: the workers whose gradients are ready. The step begins when ``count`` gradients are ready, or when no
+    other worker can still send one. Call it while holding the run's lock.
+    """
     if len(offered) >= count:
         return WaitOver(tuple(offered))
     here = [board.parked[worker] for worker in offered]

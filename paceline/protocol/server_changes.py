@@ -7,15 +7,15 @@ from paceline.protocol.effects import AddProcess, Effect, Replace, SetServers, T
 
 
 class Servers:
-    """The parameter servers of a run, ``count`` at the start. The *crew* is the servers that update the parameters:
-    those that are ready and not asked to leave. A server is replaced after up to ``restarts`` deaths in a row."""
+    """Tracks a run's parameter servers, ``count`` at the start. Only servers that are ready and were not asked to leave
+    update the parameters. A dead server is replaced, up to ``restarts`` times in a row."""
 
     def __init__(self, count: int, restarts: int) -> None:
         self.wanted = self._crew = self._kept = count
         self._crews = 0  # how many times the set of active servers has changed
         self.deaths: dict[int, int] = {}  # server -> number of its deaths after the workers' last finished step
         self._restarts = restarts
-        self._here = set(range(count))  # servers that have a process or will get a new one
+        self._here = set(range(count))  # ranks of the servers that are running or will be restarted
         self._coming: dict[int, int] = {}  # added server that is not ready yet -> how many times it has died
         self._leaving: set[int] = set()  # servers that were asked to leave the run
 
@@ -26,7 +26,7 @@ class Servers:
         return self._open_missing()
 
     def joined(self, rank: int) -> list[Effect]:
-        """Lets an added server that is now ready update parameters. Does nothing for a replacement."""
+        """Called when a server is ready. Lets an added server update parameters; does nothing for a restarted one."""
         if self._coming.pop(rank, None) is None:
             return []
         text = f"server {rank} has joined and updates its part of the parameters"
@@ -61,8 +61,8 @@ class Servers:
         return [Tell("leave", text, "server", rank), *self._open_missing()]
 
     def _open_missing(self) -> list[Effect]:
-        """Starts missing servers. While a server is leaving, starts none with a higher rank, since all higher ranks
-        must leave, too. First announces how many servers are needed; otherwise a new server would leave at once."""
+        """Starts the missing servers. While a server is leaving, starts none with a higher rank, since higher ranks
+        must leave too. Announces the wanted number of servers first; otherwise a new server would leave at once."""
         missing = [rank for rank in range(self._kept_now) if rank not in self._here]
         self._here |= set(missing)
         self._coming |= dict.fromkeys(missing, 0)

@@ -30,10 +30,10 @@ def in_a_row(marks: int) -> int:
 
 def judge(marks: int, of_others: Sequence[int]) -> Verdict:
     """Decides what happens after a worker's gradient had NaN or infinity. ``marks``: a bit mask of the worker's last
-    gradients, 1 for a bad one. ``of_others``: the same for each other worker that trains.
+    gradients, 1 for a bad one. ``of_others``: such a mask for each other worker that trains.
 
-    Too many are IN_A_ROW bad gradients in a row, or more than half of the last RECENT. The run has diverged if more
-    than half of all workers' gradients in that period are bad.
+    The worker is replaced after IN_A_ROW bad gradients in a row, or if more than half of its last RECENT are bad. The
+    run has diverged instead if more than half of all workers' gradients in that period are bad.
     """
     if in_a_row(marks) >= IN_A_ROW:
         stretch = IN_A_ROW

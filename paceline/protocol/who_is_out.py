@@ -1,4 +1,4 @@
-"""Decides which workers steps do not wait for: the *roll* (laws 2, 4, 5, 6 and 8 of ``rounds.py`` and ``deals.py``).
+"""Decides which workers a step does not wait for (laws 2, 4, 5, 6 and 8 of ``rounds.py`` and ``deals.py``).
 
 The functions are pure. ``memory/roll.py`` calls them under the run's lock, and writes the result to ``Board.out``.
 """
@@ -24,7 +24,7 @@ from paceline.protocol.rounds import (
 
 
 def who_is_out(board: BoardState) -> list[bool]:
-    """Returns for each worker whether it is *out*: it is gone, or it is parked and may not continue yet."""
+    """Returns for each worker whether steps go on without it: it has ended, has died, or waits at an epoch's end."""
     gone = [board.gone[worker] for worker in range(board.width)]
     parked = [0 if is_gone else board.parked[worker] for worker, is_gone in enumerate(gone)]
     is_open = cache(lambda loader, number: barrier_open(loader, number, board))
@@ -33,7 +33,8 @@ def who_is_out(board: BoardState) -> list[bool]:
         for worker, place in enumerate(parked)
     ]
     if all(out) and AWAY not in gone:  # the replacement of a dead worker could still end the wait
-        # First choose a worker that evaluates: the others may have finished the epoch in which the evaluation runs.
+        # All workers wait, so release one that got no batch. Prefer a worker in an evaluation: the others may have
+        # finished the epoch in which that evaluation runs.
         empty = [
             (board.trained[parked_at(place)] != 0, board.passes(parked_at(place))[worker], worker)
             for worker, place in enumerate(parked)
@@ -45,11 +46,11 @@ def who_is_out(board: BoardState) -> list[bool]:
 
 
 def _is_held(worker: int, place: int, board: BoardState, is_open: Callable[[int, int], bool]) -> bool:
-    """True if a worker that is parked at ``place`` must wait for other workers."""
+    """True if a worker at the end of an epoch must still wait for others. ``place``: its value in ``Board.parked``."""
     loader = parked_at(place)
     number = board.passes(loader)[worker]
     if place & EMPTY and board.evaluated[loader]:
-        return False  # the pass was an evaluation
+        return False  # the loop over this loader was an evaluation, which needs no barrier
     if not place & (TAIL | DEAL):
         return not is_open(loader, number)
     if board.evaluated[loader] == APART and not board.trained[loader]:

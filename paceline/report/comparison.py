@@ -1,6 +1,7 @@
-"""Compares runs by speed, loss and waiting. Runs that differ only in their seed count as one way of training.
+"""Compares runs by speed, loss and waiting time. Runs that differ only in their seed count as one configuration.
 
-Losses are means over the last 5 % of the samples that all runs have in common, so all curves are equally smooth.
+Each loss curve is smoothed over the same window, 5 % of the samples of the shortest run, so all curves are equally
+smooth.
 """
 
 from __future__ import annotations
@@ -19,14 +20,17 @@ from paceline.paces import parse_pace
 from paceline.report.run_directories import RunFiles
 from paceline.report.series import FloatColumn, Series, final_loss, read_series
 
-CLEAR_GAIN = 1.1  # a way is called faster only if it is faster by this factor, and with every seed
-_SMOOTH = 0.05  # part of the common samples over which a loss is averaged
-_OF_ONE_RUN = ("name", "seed", "run_dir")  # settings in which runs of one way may differ
+CLEAR_GAIN = 1.1  # a configuration wins only if its mean speed is higher by this factor, and it wins with every seed
+_SMOOTH = 0.05  # width of the loss's moving average, as a fraction of the samples of the shortest run
+_OF_ONE_RUN = ("name", "seed", "run_dir")  # settings that may differ between runs of the same configuration
 
 
 class RunCourse(NamedTuple):
-    """One run. ``loss``: the running mean after ``time_s`` seconds and ``trained`` samples (or steps); NaN if unknown.
-    ``shares``: the parts of the workers' time, 0 to 1, that computing, exchanging and waiting took."""
+    """The loss curve and speed of one run.
+
+    ``loss[i]`` is the moving average of the loss after ``time_s[i]`` seconds and ``trained[i]`` samples (or steps); NaN
+    if unknown. ``shares``: the fractions of the workers' time spent computing, exchanging gradients and waiting.
+    """
 
     run: RunFiles
     time_s: FloatColumn
@@ -38,8 +42,11 @@ class RunCourse(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    """``ways``: the runs by the name of their way. ``common``: what all runs have trained, in ``unit``. ``goal``: the
-    lowest loss that all runs have reached, None if one has no losses."""
+    """The result of comparing runs.
+
+    ``ways`` maps the name of each configuration to its runs. ``common`` is the length of the shortest run, in ``unit``
+    (samples or steps). ``goal`` is the lowest loss that every run has reached; None if a run logged no loss.
+    """
 
     ways: dict[str, list[RunCourse]]
     common: int
@@ -47,7 +54,7 @@ class Comparison(NamedTuple):
     goal: float | None
 
     def table(self) -> dict[str, dict[str, list[float | None]]]:
-        """Returns the figures of each way, with a value for each run."""
+        """Returns configuration name -> metric name (speed, loss, ...) -> a list with one value for each run."""
         return {
             name: {
                 "samples_per_s": [course.samples_per_s for course in courses],
@@ -64,7 +71,8 @@ class Comparison(NamedTuple):
 
 
 def compare(runs: Sequence[RunFiles]) -> Comparison:
-    """Raises UsageError if a run has no steps, or no readable config.toml."""
+    """Reads the runs' metrics and groups the runs by configuration. Raises UsageError if a run has no steps, or no
+    readable config.toml."""
     read = [read_series(run.directory / "metrics.jsonl") for run in runs]
     if idle := next((run.name for run, series in zip(runs, read, strict=True) if not len(series.step)), ""):
         raise UsageError(f"run {idle!r} has finished no step, so it cannot be compared", fix="paceline runs list")
@@ -79,7 +87,8 @@ def compare(runs: Sequence[RunFiles]) -> Comparison:
 def _course(run: RunFiles, series: Series, unit: str, common: float) -> RunCourse:
     trained = series.samples if unit == "samples" else series.step
     ended_s = float(series.time_s[-1])
-    seconds = (run.summary.seconds if run.summary else 0.0) or ended_s - float(series.time_s[0])  # from the first batch
+    # Training time in seconds, from the first batch on, without the start of the processes
+    seconds = (run.summary.seconds if run.summary else 0.0) or ended_s - float(series.time_s[0])
     return RunCourse(
         run,
         series.time_s - ended_s + seconds,
@@ -97,8 +106,8 @@ def _last(losses: FloatColumn) -> float | None:
 
 
 def running_loss(series: Series, trained: FloatColumn, window: float) -> FloatColumn:
-    """Returns the mean of the losses over the last ``window`` samples. NaN until there are that many, and if no loss
-    was logged."""
+    """Returns the moving average of the loss over the last ``window`` samples. It is NaN before ``window`` samples have
+    been trained on, and where no loss was logged within the window."""
     first = np.searchsorted(trained, trained - window, side="right")
     count, total = (np.append(0.0, np.cumsum(column)) for column in (series.losses, series.loss_sum))
     losses = count[1:] - count[first]
@@ -107,7 +116,8 @@ def running_loss(series: Series, trained: FloatColumn, window: float) -> FloatCo
 
 
 def advice(found: Comparison) -> str:
-    """Returns a sentence on which way reaches ``goal`` first, or why the runs do not tell."""
+    """Returns a sentence that names the configuration that first reaches the lowest loss common to all runs, or says
+    why there is no clear winner. Returns "" if there is only one configuration."""
     if len(found.ways) < 2:
         return ""
     if found.goal is None:
@@ -129,7 +139,7 @@ def _is_clear(faster: Sequence[float], slower: Sequence[float]) -> bool:
 
 
 def notes(found: Comparison) -> list[str]:
-    """Returns what users must know to judge the table."""
+    """Returns caveats to print below the comparison table, such as that all seeds gave the same losses."""
     runs = [course.run for courses in found.ways.values() for course in courses]
     infos, fixed = [run.info for run in runs if run.info], {run.setting("batches_per_step") for run in runs}
     told = []
@@ -148,9 +158,10 @@ def notes(found: Comparison) -> list[str]:
 
 
 def _ways(runs: Sequence[RunFiles]) -> dict[str, list[int]]:
-    """Groups runs that differ only in their seed. Returns the name of each group (pace, other settings) -> its runs.
+    """Groups runs that differ only in their seed. Maps the name of each group to the indices of its runs.
 
-    If a seed comes again, that run is a way of its own, named by its folder.
+    The name lists the synchronization mode and the settings that differ between groups. A run that repeats both the
+    settings and the seed of an earlier run gets a group of its own, with its folder's name added.
     """
     settings = [config_file.load(run.directory / "config.toml") for run in runs]
     keys = dict.fromkeys(key for own in settings for key in own if key not in (*_OF_ONE_RUN, "pace", "assign"))

@@ -20,8 +20,9 @@ if TYPE_CHECKING:
 INK, GREY, LINE = "#22272e", "#7a828c", "#1f5fa8"
 MARKS = {"died": ("#d1603d", "v", "a process died"), "resume": ("#3d8b5a", ">", "the run was resumed")}
 SHARES = {"computing": "#9dc3a5", "exchanging": "#f0c36d", "waiting": "#d98880"}
-COLOURS = (LINE, "#d1603d", "#3d8b5a", "#8a5aa8", "#c49a1a", "#4bacc6", "#7a828c", "#b5476d")  # of compared ways
-MOST_NAMES = 24  # of layers in the legend
+# Line colours of a comparison plot, one for each configuration
+COLOURS = (LINE, "#d1603d", "#3d8b5a", "#8a5aa8", "#c49a1a", "#4bacc6", "#7a828c", "#b5476d")
+MOST_NAMES = 24  # the most layer names in the legend of the gradient plot
 LOG_RATIO = 30.0  # a loss that falls by more than this factor is drawn on a logarithmic axis
 
 
@@ -58,7 +59,7 @@ def gradient_plot(directory: Path) -> Path | None:
 
     figure = _figure(8.0, 5.0)
     axes = figure.subplots()
-    apart = -(-len(layers) // MOST_NAMES)  # in a deep model, every second or third layer is named
+    apart = -(-len(layers) // MOST_NAMES)  # the legend names every n-th layer only, if there are too many
     for place, (name, norms) in enumerate(layers.items()):
         colour = colormaps["viridis"](0.95 * place / max(len(layers) - 1, 1))
         axes.plot(
@@ -92,8 +93,8 @@ def rates_plot(rates: Sequence[float], losses: Sequence[float], chosen: float | 
 
 
 def comparison_plot(found: Comparison, path: Path) -> Path | None:
-    """Plots the losses over time and over samples, a colour for each way of training, and what the workers' time was
-    spent on. Returns ``path``, or None if no run has logged losses, or if the file cannot be written."""
+    """Plots the loss against time and against samples, with one colour for each configuration, and how the workers
+    spent their time. Returns ``path``; None if no run has logged a loss, or if the file cannot be written."""
     if not any(np.isfinite(course.loss).any() for courses in found.ways.values() for course in courses):
         return None
     figure = _figure(10.0, 4.6 + 0.25 * len(found.ways))
@@ -143,20 +144,20 @@ def _figure(width: float, height: float) -> Figure:
 
 
 def _title(axes: Axes, title: str, told: str = "") -> None:
-    """Writes what a plot shows above it, and below that a figure or an explanation."""
+    """Sets the title of a plot. ``told`` is an optional subtitle."""
     axes.set_title(_plain(title) + "\n" * bool(told), loc="left", fontsize=11, color=INK)
     if told:
         _write(axes, told, axes.get_xlim()[0], (0, 6))
 
 
 def _write(axes: Axes, text: str, x: float, offset: tuple[float, float]) -> None:
-    """Writes text at ``x`` and the upper end of a plot, moved by ``offset`` points."""
-    at = axes.get_xaxis_transform()  # x as in the data, y from 0 to 1
+    """Writes ``text`` at the top edge of the plot, at the data coordinate ``x``, shifted by ``offset`` points."""
+    at = axes.get_xaxis_transform()  # x is in data coordinates; y runs from 0 (bottom) to 1 (top)
     axes.annotate(text, (x, 1.0), offset, at, "offset points", fontsize=10, color=LINE)
 
 
 def _plain(text: str) -> str:
-    """Keeps matplotlib from reading text of users between two dollar signs as a formula."""
+    """Escapes dollar signs, so that matplotlib does not render a user's text as a formula."""
     return text.replace("$", r"\$")
 
 
@@ -190,7 +191,8 @@ def _draw_loss(axes: Axes, series: Series) -> None:
 
 
 def final_loss_in_words(series: Series) -> str:
-    """Returns the final loss and which steps it is of: the last 5 %, or the last one that has a loss."""
+    """Returns the final loss as text, with its origin: the mean of the last 5 % of the steps, or else the last step
+    that logged a loss."""
     last, known, loss = series.step[-1], series.step[series.losses > 0][-1], final_loss(series)
     if np.isnan(loss):
         return f"no finite loss after step {known:,.0f} of {last:,.0f}"
@@ -200,7 +202,7 @@ def final_loss_in_words(series: Series) -> str:
 
 
 def _mark_events(axes: Axes, series: Series, events: Path) -> None:
-    """Marks at which steps something happened to the run's processes."""
+    """Draws a vertical line at each step where a process died or the run was resumed."""
     notices = [notice for notice in read_records(events, Notice) if notice.kind in MARKS]
     for kind, (colour, marker, label) in MARKS.items():
         steps = [np.interp(one.time_s, series.time_s, series.step) for one in notices if one.kind == kind]

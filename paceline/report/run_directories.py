@@ -52,7 +52,7 @@ class RunFiles:
 
     @property
     def coordinator(self) -> str:
-        """With ``--hosts``, the machine that coordinates the run, as far as this machine knows; else ""."""
+        """The name of the machine that coordinates a ``--hosts`` run, as last recorded in this directory; else ""."""
         with suppress(OSError, ValueError):
             files = [folder / COORDINATOR for folder in hand_folders(self.directory)]
             return max(files, key=lambda path: path.stat().st_mtime_ns).read_text()
@@ -60,14 +60,18 @@ class RunFiles:
 
     @property
     def open_orders(self) -> list[Path]:
-        """The folders of this machine's hands that have not seen the run end, the newest first."""
+        """The folders of this machine's agent processes (``--hosts``) that have not seen the run end, newest first.
+
+        Each still holds the arguments with which the agent can be restarted to rejoin the run.
+        """
         with suppress(OSError):
             found = [folder for folder in hand_folders(self.directory) if (folder / ORDER).exists()]
             return sorted(found, key=lambda folder: -(folder / ORDER).stat().st_mtime_ns)
         return []
 
     def setting(self, name: str) -> object:
-        """Returns a value of config.toml, None if it is not set. A run of ``paceline.launch`` has no ``script``."""
+        """Returns a setting from the run's config.toml; None if it is not set or the file cannot be read. ``script`` is
+        not set if ``paceline.launch`` started the run."""
         with suppress(PacelineError):
             return config_file.load(self.directory / "config.toml").get(name)
         return None
@@ -84,7 +88,7 @@ class RunFiles:
 
 def read_run(directory: Path) -> RunFiles:
     info = _decoded(directory / "run.json", RunInfo)
-    # A run that was resumed still has the summary of its last end.
+    # While a resumed run trains, its summary.json is out of date: it was written when the run last stopped.
     is_resumed = info is not None and info.status in UNFINISHED and is_locked(directory)
     return RunFiles(
         directory,
@@ -95,13 +99,17 @@ def read_run(directory: Path) -> RunFiles:
 
 
 def goes_on(directory: Path) -> bool:
-    """True while a run's coordinator, or this machine's hand, works in this directory."""
+    """True while the run is active: its coordinator process, or an agent process of ``--hosts``, holds a lock in this
+    directory."""
     return any(map(is_locked, (directory, *hand_folders(directory))))
 
 
 def _is_lost(directory: Path, info: RunInfo) -> bool:
-    """True if a run was started on this machine and has not ended, but no process trains in its directory. The lock of
-    another machine may not be seen here. With ``--hosts``, this machine takes part while its hand runs."""
+    """True if the run is recorded as unfinished, but none of its processes holds a lock in its directory.
+
+    False for a run that was started on another machine, whose lock may be invisible here. With ``--hosts``, the lock of
+    this machine's agent process counts too.
+    """
     if hand_folders(directory) and info.engine == "ssh":
         return info.status in UNFINISHED and not goes_on(directory)
     front = next((process for process in info.processes if process.role == "front"), None)

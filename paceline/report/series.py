@@ -16,8 +16,12 @@ FloatColumn: TypeAlias = "np.ndarray[Any, np.dtype[np.float64]]"
 
 
 class Series(NamedTuple):
-    """For each bin of steps: last step, number of losses, their sum, minimum and maximum, the time since the run began,
-    the samples so far, the epoch, and the workers' times."""
+    """A run's metrics as arrays, with one element for each bin of consecutive steps.
+
+    ``losses`` counts the losses in the bin; ``loss_sum``, ``low`` and ``high`` are their sum, minimum and maximum.
+    ``step``, ``time_s``, ``samples`` and ``epoch`` are the run's counters at the end of the bin. The last three fields
+    are the seconds that the workers spent on each activity during the bin.
+    """
 
     step: FloatColumn
     losses: FloatColumn
@@ -32,7 +36,7 @@ class Series(NamedTuple):
     exchanging_s: FloatColumn
 
     def shares(self) -> dict[str, float]:
-        """Returns which parts of the workers' time, 0 to 1, computing, exchanging and waiting took."""
+        """Returns the fractions (0 to 1) of the workers' time spent computing, exchanging gradients and waiting."""
         times = {name: float(getattr(self, f"{name}_s").sum()) for name in ("computing", "exchanging", "waiting")}
         return {name: time / (sum(times.values()) or 1.0) for name, time in times.items()}
 
@@ -88,8 +92,11 @@ def smoothed(values: FloatColumn) -> FloatColumn:
 
 
 def final_loss(series: Series) -> float:
-    """Returns the mean loss of the last 5 % of the steps, at least one, as in summary.json. NaN if the loss was not
-    finite there: metrics.jsonl then has no loss for longer than it had ever before."""
+    """Returns the mean loss of the last 5 % of the steps, as in summary.json, or else the last logged loss.
+
+    Returns NaN if the loss has stopped being finite. metrics.jsonl omits such losses, so this shows as a final gap
+    without losses that is longer than every earlier gap.
+    """
     step, losses = series.step, series.losses
     last = (losses > 0) & (step > step[-1] - (step[-1] - step[0] + 1) // 20)
     if not last.any():

@@ -1,4 +1,4 @@
-"""Sends a run's figures to experiment trackers (``--track``): TensorBoard, W&B, MLflow and Trackio.
+"""Sends a run's metrics to experiment trackers (``--track``): TensorBoard, W&B, MLflow and Trackio.
 
 Each tracker has its own thread, so a slow network delays neither training nor the printed progress.
 """
@@ -23,25 +23,27 @@ from paceline.config_file import JOB_KEYS
 from paceline.errors import UsageError, warning
 from paceline.events import Metric, Notice, Record, Started, Summary
 
-END_S = 60.0  # how long trackers may take to send the rest after the training
+END_S = 60.0  # seconds that trackers get to upload their remaining metrics after training ends
 _AGAIN_S = 60.0  # pause before a tracker that has failed is tried again
-_MOST_STEPS = 100_000  # how many steps are kept for a tracker that fails; metrics.jsonl has all
+_MOST_STEPS = 100_000  # the most steps whose metrics are buffered while a tracker fails; metrics.jsonl has them all
 # Limits of MLflow (mlflow/utils/validation.py)
-_MOST_METRICS = 1000  # in a request
-_MOST_CHARACTERS = 250  # of a metric's name
+_MOST_METRICS = 1000  # the most metrics that MLflow accepts in one request
+_MOST_CHARACTERS = 250  # the longest metric name that MLflow accepts
 
-Points: TypeAlias = deque[tuple[int, dict[str, float]]]  # number of each step, and its values
+Points: TypeAlias = deque[tuple[int, dict[str, float]]]  # queue of (step number, metric name -> value) to be sent
 
 
 class OpenTracker(NamedTuple):
-    """A run that a tracker has begun. ``log`` sends points, and removes each from the queue when it is sent."""
+    """An open run in an experiment tracker. ``log`` sends the queued metrics, and removes each step from the queue once
+    it is sent. ``end`` closes the run."""
 
     log: Callable[[Points], None]
     end: Callable[[Summary], None]
 
 
 class TrackedRun(NamedTuple):
-    """What a tracker is told at the first step. ``step``: 1, or the first step after a resume."""
+    """The information needed to open a run in an experiment tracker. ``step`` is the first step to be logged: 1, or the
+    first step after a resume."""
 
     directory: Path
     project: str
@@ -50,8 +52,8 @@ class TrackedRun(NamedTuple):
 
 
 def tracked(job: Job, watch: Callable[[Record], None], argv: Sequence[str]) -> Callable[[Record], None]:
-    """Returns ``watch``, extended to send the records to the job's trackers, too. If a tracker fails, ``watch`` gets a
-    warning. Raises UsageError if a tracker is not installed, or if W&B has no login."""
+    """Wraps the event callback ``watch``, so that metrics also go to the job's experiment trackers. If a tracker fails,
+    ``watch`` gets a warning. Raises UsageError if a tracker is not installed, or if W&B has no login."""
     for name in job.trackers:
         _check(name)
     trackers = [_Tracker(name, job, argv) for name in job.trackers]
@@ -89,8 +91,8 @@ class _Tracker:
         self.name, self._job, self._directory = name, job, Path()
         values = {key: getattr(job, key) for key in JOB_KEYS} | {"command": shlex.join(argv)}
         self._settings = {key: value if isinstance(value, int | float) else str(value) for key, value in values.items()}
-        self.warning = ""  # until the user has got it
-        self._is_incomplete = False  # True once the user was told that figures are missing
+        self.warning = ""  # a warning that has not been shown to the user yet; "" if there is none
+        self._is_incomplete = False  # True once the user was told that the tracker misses metrics
         self._records: SimpleQueue[Metric | Summary] = SimpleQueue()
         self.thread = Thread(target=self._follow, name=f"paceline {name}", daemon=True)
         self.thread.start()
@@ -102,13 +104,14 @@ class _Tracker:
             self._records.put(record)
 
     def lacks(self, why: str) -> None:
-        """Warns, once, that the tracker does not get all figures."""
+        """Warns the user, only once, that some metrics do not reach the tracker."""
         if not self._is_incomplete:
             self._is_incomplete = True
             self.warning = warning(f"{self.name} does not get all figures of this run", why=why)
 
     def _follow(self) -> None:
-        """Sends the figures until the run has ended. If the tracker fails, keeps them, and tries again every minute."""
+        """Sends metrics to the tracker until the run ends. If the tracker fails, buffers them and retries every
+        minute."""
         points: Points = deque(maxlen=_MOST_STEPS)
         tool: OpenTracker | None = None
         summary, again_s = None, 0.0
@@ -168,7 +171,7 @@ def _each(send: Callable[[int, dict[str, float]], object]) -> Callable[[Points],
 
 
 def _tensorboard(run: TrackedRun) -> OpenTracker:
-    # In the run's directory, so that `tensorboard --logdir runs` shows all runs by their names
+    # Writes into the run's directory, so that `tensorboard --logdir runs` shows all runs by their names.
     writer = import_module("torch.utils.tensorboard").SummaryWriter(run.directory, purge_step=run.step, flush_secs=10)
     writer.add_text("settings", "\n".join(f"    {name} = {value}" for name, value in run.settings.items()))
 
@@ -182,7 +185,7 @@ def _tensorboard(run: TrackedRun) -> OpenTracker:
 def _wandb(run: TrackedRun) -> OpenTracker:
     wandb, project, known = import_module("wandb"), os.environ.get("WANDB_PROJECT"), run.directory / "wandb.id"
     settings = wandb.setup().settings
-    # `wandb sync` replaces a run that has the same ID. So offline, each part of a resumed run is a run of its own.
+    # `wandb sync` overwrites a run that has the same ID. So in offline mode, each resume starts a new W&B run.
     is_offline = settings.mode in ("offline", "dryrun")
     opened = wandb.init(
         project=project or run.project,
@@ -195,7 +198,8 @@ def _wandb(run: TrackedRun) -> OpenTracker:
     )
     if not is_offline:
         known.write_text(opened.id)
-    opened.define_metric("*", step_metric="step")  # W&B's own steps cannot go back to a checkpoint
+    # W&B's built-in step counter cannot go back when a run resumes from an earlier checkpoint
+    opened.define_metric("*", step_metric="step")
 
     send = _each(lambda step, values: opened.log({"step": step, **values}))
     return OpenTracker(send, lambda summary: opened.finish(summary.exit_code))
@@ -203,7 +207,7 @@ def _wandb(run: TrackedRun) -> OpenTracker:
 
 def _mlflow(run: TrackedRun) -> OpenTracker:
     mlflow, known = import_module("mlflow"), run.directory / "mlflow.id"
-    begun = mlflow.active_run()  # not None if this function has failed after it had begun the run
+    begun = mlflow.active_run()  # not None on a retry, if the earlier call failed after `start_run`
     if begun is None:
         begun = mlflow.start_run(known.read_text() if known.exists() else None, run_name=run.directory.name)
     number = begun.info.run_id
@@ -219,7 +223,8 @@ def _mlflow(run: TrackedRun) -> OpenTracker:
                     break
                 metrics += [mlflow.entities.Metric(_accepted(name), values[name], at_ms, step) for name in values]
                 steps += 1
-            for start in range(0, len(metrics), _MOST_METRICS):  # a single step may have more
+            # One step alone may have more metrics than fit into a request
+            for start in range(0, len(metrics), _MOST_METRICS):
                 mlflow.MlflowClient().log_batch(number, metrics[start : start + _MOST_METRICS])
             for _ in range(steps):
                 points.popleft()
@@ -229,8 +234,8 @@ def _mlflow(run: TrackedRun) -> OpenTracker:
 
 
 def _accepted(name: str) -> str:
-    """Returns a metric's name as MLflow accepts it. MLflow refuses a whole request if one name in it has other
-    characters, or would be another path if it were one."""
+    """Returns a metric's name in a form that MLflow accepts. MLflow rejects the whole request if one name has a special
+    character, or a path component that is empty, "." or ".."."""
     parts = re.sub(r"[^\w\-. :/]", "_", name[:_MOST_CHARACTERS]).split("/")
     return "/".join(part for part in parts if part not in ("", ".", "..")) or "_"
 

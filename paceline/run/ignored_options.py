@@ -1,4 +1,5 @@
-"""Tells users which options have no effect because torchrun has not started the script."""
+"""Warns the user about options that have no effect, because ``paceline.init`` applies its options only under
+torchrun."""
 
 from __future__ import annotations
 
@@ -12,13 +13,13 @@ from paceline.engine.process.context import Context
 from paceline.errors import warning
 from paceline.protocol import messages
 
-# Options that also matter with a single process. The others only say how workers train together.
+# Options that change the result even with a single process. All other options only control how workers cooperate.
 _FOR_ONE_PROCESS = ("steps", "epochs", "until_loss", "patience", "clip", "begin_with", "leave", "batches_per_step")
 
 
 def warn_in_run(options: Mapping[str, Any], context: Context) -> None:
-    """Warns if ``paceline.init`` asks for other settings than the run has. Only settings with default values count: the
-    others were chosen on the command line."""
+    """Warns that options passed to ``paceline.init`` are ignored, if they differ from the running job's settings. Does
+    not warn about settings that the user has changed on the command line."""
     job, default = context.job, Job(name="")
     ignored = {
         name: value
@@ -32,8 +33,8 @@ def warn_in_run(options: Mapping[str, Any], context: Context) -> None:
 
 
 def warn_alone(options: Mapping[str, Any], environment: Mapping[str, str]) -> None:
-    """Warns if a script that trains alone has options, in ``paceline.init`` or its environment, that would change the
-    result."""
+    """Warns that options are ignored because the script was started with plain ``python``. Checks ``paceline.init``'s
+    arguments and the PACELINE_* environment variables, but only options that would change the result."""
     given = {name: options.get(name, environment.get(f"PACELINE_{name.upper()}")) for name in _FOR_ONE_PROCESS}
     if ignored := {name: value for name, value in given.items() if value is not None}:
         what, why = f"the script trains without {' and '.join(ignored)}", "started with plain python, it has no options"
@@ -42,7 +43,7 @@ def warn_alone(options: Mapping[str, Any], environment: Mapping[str, str]) -> No
 
 
 def _flags(options: Mapping[str, Any]) -> str:
-    """Returns the options and the script as they follow ``paceline run``."""
+    """Returns the arguments for a suggested ``paceline run`` command: the options as flags, then the script's path."""
     flags = []
     for name, value in options.items():
         flags += [f"--{name.replace('_', '-')}", *([] if value is True else [str(value)])]

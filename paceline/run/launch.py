@@ -97,7 +97,7 @@ def encode(fn: Callable[..., Any], args: tuple[Any, ...]) -> LaunchedFunction:
         pickler.dump((fn, args))
     except ConfigError:
         raise
-    except Exception as error:  # noqa: BLE001  whatever an object's own reduction raises
+    except Exception as error:  # noqa: BLE001  an object's ``__reduce__`` may raise anything
         raise ConfigError(
             f"{name} and its arguments cannot be sent to workers: {error}",
             why="they are sent with pickle",
@@ -109,7 +109,7 @@ def encode(fn: Callable[..., Any], args: tuple[Any, ...]) -> LaunchedFunction:
 class _Pickler(ForkingPickler):
     def __init__(self, buffer: io.BytesIO) -> None:
         super().__init__(buffer)
-        # Send tensors by value: torch's reductions would send handles to shared memory.
+        # Pickles tensors by value. The reducers that torch registers would send handles to shared memory instead.
         self.dispatch_table = copyreg.dispatch_table
 
     def reducer_override(self, item: Any) -> Any:
@@ -144,5 +144,6 @@ def _main_module() -> dict[str, object]:
 
 
 def _has_main_file() -> bool:
-    """False in a notebook, at the prompt, and for a program read from standard input or ``-c``."""
+    """True if the main module is a file. False in a notebook, in the REPL, and for a program from stdin or ``python
+    -c``."""
     return Path(getattr(sys.modules["__main__"], "__file__", None) or "").is_file()

@@ -1,7 +1,8 @@
-"""Leaves out what a restarted or resumed script prints and saves while it repeats finished epochs.
+"""Suppresses the ``print`` output and ``torch.save`` overwrites of a restarted or resumed script while it replays
+epochs that are already done.
 
-The script gets one batch in each of these epochs, so the losses that it prints are meaningless, and it has printed the
-right ones before. The same holds for the weights that it saves: they would replace those of the best epoch.
+The script gets only one dummy batch in each replayed epoch, so the losses that it prints are meaningless. The weights
+that it saves there would overwrite those of the best epoch.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ LEFT_OUT = "the script repeats finished epochs; what it prints there is left out
 
 
 class RepeatedOutput:
-    """Takes the place of ``sys.stdout``, for good: Python 3.11 crashes if ``sys.stdout`` changes within a ``print``."""
+    """Replaces ``sys.stdout``, and drops the output while the script replays finished epochs. Is never uninstalled,
+    because Python 3.11 crashes if ``sys.stdout`` changes during a ``print``."""
 
     def __init__(self, is_repeating: Callable[[], bool], tell: Callable[[str], None]) -> None:
         self._stream, self._is_repeating, self._tell = sys.stdout, is_repeating, tell
@@ -43,9 +45,9 @@ class RepeatedOutput:
 
 
 def _keep_saved_files(is_repeating: Callable[[], bool]) -> None:
-    """Makes ``torch.save`` leave existing files as they are while ``is_repeating``. It still creates missing files, as
-    the script may load them on another machine."""
-    save = torch.save  # noqa: TID251  # the script's own
+    """Patches ``torch.save`` so that it does not overwrite existing files while the script replays finished epochs. It
+    still creates missing files: a script that has moved to another machine may need to load them."""
+    save = torch.save  # noqa: TID251  # wraps the function that the user's script calls
 
     @wraps(save)
     def save_new(obj: object, f: Any, *args: Any, **kwargs: Any) -> None:

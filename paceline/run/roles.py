@@ -1,4 +1,5 @@
-"""``init``: finds out if this process is a worker, computes layers for a worker, or trains a table's sub-model."""
+"""``paceline.init``: finds out whether this process is a worker, a pipeline stage of a worker, or the process that
+trains one data table's sub-model, and creates the matching run object."""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ from paceline.run.session import Run
 if TYPE_CHECKING:
     from paceline.columns.columns_module import Columns
 
-current: Run | None = None  # what ``init`` returns in this process; None before its first call
+current: Run | None = None  # the run object that ``init`` returns in this process; None before the first call
 
 _ON_THE_COMMAND_LINE = {
     "workers": "paceline run --workers 4 SCRIPT",
@@ -45,10 +46,11 @@ _STARTERS = {
 
 
 def init(**options: Any) -> Run:
-    """Returns this process's only run object. A script that was started with plain ``python`` trains alone.
+    """Returns this process's run object, the same one on every call. A script that was started with plain ``python``
+    trains alone.
 
-    ``options`` are settings of the run (fields of ``paceline.Job``), such as ``pace="bounded:4"``. Only torchrun needs
-    them, since it has no command line options for them; the values of rank 0 apply.
+    ``options`` are settings of the run (fields of ``paceline.Job``), such as ``pace="bounded:4"``. They take effect
+    only under torchrun, which has no command line flags for them. The values of rank 0 apply to all ranks.
     """
     options = renamed(options)
     known = {field.name for field in fields(Job)} - {"name", *_ON_THE_COMMAND_LINE}
@@ -81,7 +83,8 @@ def init(**options: Any) -> Run:
 
 
 def take_role(role: Worker | StageScript | PartySeat | Context | None, stages: Stages | None = None) -> None:
-    """Creates this process's run object for its role. None: the script trains alone."""
+    """Creates this process's run object, of the class that fits ``role``, and stores it in ``current``. If ``role`` is
+    None, the script trains alone."""
     global current
     if isinstance(role, Context) and role.role == "party":
         role = PartySeat.of(role)
@@ -100,12 +103,13 @@ def take_role(role: Worker | StageScript | PartySeat | Context | None, stages: S
 
 
 class StageRun(Run):
-    """The run object in a process that computes some of a worker's layers. Its script stops at the first batch."""
+    """The run object in a pipeline stage, a process that computes some of a worker's layers. In this process, the
+    user's script runs only up to its first batch."""
 
     is_main = False
 
     def __init__(self, script: StageScript) -> None:
-        self._script = script  # before ``Run.__init__``, which asks for the rank
+        self._script = script  # set first, because ``Run.__init__`` reads the rank from it
         super().__init__(None)
 
     @property
@@ -122,8 +126,8 @@ class StageRun(Run):
 
 
 class PartyRun(Run):
-    """The run object in a process that trains one table's sub-model (``--apart``, ``--party``). Its script stops at
-    ``run.columns``, which trains until the run is over and then ends the process."""
+    """The run object in a process that trains one table's sub-model (``--apart``, ``--party``). In this process, the
+    user's script runs only up to ``run.columns``, which trains until the run is over and then ends the process."""
 
     is_main = False
 

@@ -1,4 +1,5 @@
-"""Prepares a worker for embeddings on row servers. Imports that code only if a script has a ``paceline.Embedding``."""
+"""Prepares a worker for ``paceline.Embedding`` tables whose rows live on embedding servers. Imports the embedding code
+only if the script has such a table."""
 
 from __future__ import annotations
 
@@ -27,8 +28,9 @@ def has_tables(optimizer: optim.Optimizer) -> bool:
 
 
 def compare_own_tables(model: nn.Module, worker: Worker) -> None:
-    """Compares the embeddings that are not on row servers with worker 0's, since they are not copied as other frozen
-    parameters are. A lookup in one that differs raises ConfigError. Blocks until all workers have called it."""
+    """Checks that each ``paceline.Embedding`` kept locally by this worker has the same seed, size and step count as
+    worker 0's. Unlike other frozen parameters, such tables are not broadcast. If one differs, later lookups in it raise
+    ConfigError. Blocks until all workers have called this function."""
     windows = {name: getattr(one, WINDOW)() for name, one in model.named_parameters() if is_window(one)}
     if not windows:
         return
@@ -38,7 +40,8 @@ def compare_own_tables(model: nn.Module, worker: Worker) -> None:
         if isinstance(rows := window.rows, LocalRows):
             own = torch.tensor([rows.spec.seed, len(rows), rows.store.table.head.steps])
             worker.collectives.copy_from_first([(name, first := own.clone())])
-            if not torch.equal(own, first):  # an optimizer that is wrapped later moves worker 0's rows to the servers
+            # Fails only on lookup: wrapping an optimizer later may still move worker 0's rows to the servers.
+            if not torch.equal(own, first):
                 window.on_lookup = partial(_refuse_lookup, name, worker.rank)
 
 
@@ -51,7 +54,8 @@ def _refuse_lookup(name: str, rank: int, ids: torch.Tensor) -> NoReturn:
 
 
 def tables_of(worker: Worker) -> WorkerTables:
-    """Raises ConfigError if the run's options do not work with embeddings."""
+    """Returns this worker's client for the embedding servers. Raises ConfigError if the run's options do not work with
+    embeddings."""
     from paceline.embeddings.servers.worker_tables import WorkerTables
     from paceline.hosts.remote_row_calls import coordinator_address
     from paceline.hosts.remote_seat import RemoteSeat

@@ -1,4 +1,5 @@
-"""Starts a run on this machine. For tables of ``--apart``, also starts the processes that train their sub-models."""
+"""Starts a run on this machine. With ``--apart``, also starts one process for each named data table, which trains that
+table's sub-model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Makes learning rate schedulers of fixed length keep their last rate, where torch would raise an error.
+"""Makes fixed-length learning rate schedulers keep their last rate after their last step, instead of raising an error.
 
 With ``--assign lease``, a fast worker gets more batches than the script expects, and so takes more steps.
 """
@@ -22,7 +22,8 @@ _usual_update = AveragedModel.update_parameters
 
 
 def keep_last_rate(scheduler: LRScheduler, worker: Worker) -> None:
-    """Makes a scheduler keep its last learning rate, and ignore ``step()`` while the worker ``holds``."""
+    """Patches ``scheduler.step()`` to do nothing after the schedule's last step, after the end of training, and after
+    an ``optimizer.step()`` that has only stored a gradient."""
     if scheduler in _held:
         return
     _held.add(scheduler)
@@ -38,7 +39,7 @@ def keep_last_rate(scheduler: LRScheduler, worker: Worker) -> None:
 
     own_state = scheduler.state_dict
     scheduler.step = step  # type: ignore[method-assign]
-    scheduler.state_dict = state_dict  # type: ignore[method-assign]  # torch's is all of its attributes, step included
+    scheduler.state_dict = state_dict  # type: ignore[method-assign]  # torch's would save the patched ``step``
 
 
 def hold_within_steps(worker: Worker) -> None:
@@ -57,7 +58,8 @@ def _update_parameters(self: AveragedModel, model: nn.Module) -> None:
 
 
 def keep_last_rate_of_one_cycle(optimizer: optim.Optimizer) -> None:
-    """Makes OneCycleLR schedulers of this optimizer keep their last learning rate, even if they are not wrapped."""
+    """Makes OneCycleLR schedulers of this optimizer keep their last learning rate after the schedule ends, even if the
+    script has not passed them to ``run.wrap``."""
     _wrapped.add(optimizer)
     if OneCycleLR.step is not LRScheduler.step:
         return

@@ -44,7 +44,9 @@ ANSWER = "plan.json"  # name of the file for the result, in ``Setup.directory``
 
 
 def main(parent: int) -> NoReturn:
-    """Reads a ``Setup`` from standard input, runs its script, and writes a ``Planned`` to plan.json."""
+    """Entry point of the dry-run process. Reads the job's ``Setup`` as JSON from standard input, runs the user's
+    script, and writes the memory estimate to plan.json. ``parent``: PID of the process that this one must not
+    outlive."""
     enter()
     die_with(parent)
     setup = msgspec.json.decode(sys.stdin.buffer.read(), type=Setup)
@@ -57,7 +59,7 @@ def _plan(setup: Setup) -> Planned:
     job = decode_job(setup.job)
     rehearsal = Rehearsal(parse_layout(job.layout)[0])
     before_bytes = _own_bytes()
-    with Rehearsal(1).without_values():  # imports what only the measurement needs, to subtract its memory
+    with Rehearsal(1).without_values():  # warm-up: loads the measurement's own imports, to subtract their memory
         nn.Linear(1, 1)(torch.ones(1, 1))
     run = roles.current = Rehearsed(job, rehearsal, Path(setup.directory) / "run", _own_bytes() - before_bytes)
     context.planning = True
@@ -86,7 +88,8 @@ def _plan(setup: Setup) -> Planned:
 
 
 class Rehearsed(Run):
-    """The run object of a script whose memory is measured. ``planning_bytes``: memory of the measurement itself."""
+    """The run object for a dry run that measures a script's memory. ``planning_bytes``: the memory that the measurement
+    itself uses, which is subtracted."""
 
     is_main = False  # so that the script neither prints nor saves
 
@@ -134,7 +137,7 @@ class Rehearsed(Run):
             names = names_of(parameters.values(), self.models)
             spec, _ = describe(optimizer, names, with_rows, job, job.pace)
             shared = _add(shared, spec, job.workers)
-            if not job.pace.sends_gradients:  # for its local steps, each worker has an optimizer state of its own
+            if not job.pace.sends_gradients:  # with local steps, each worker keeps its own optimizer state
                 spec, _ = describe(optimizer, names, with_rows, job, Sync())
                 own += StatePlan(spec.table, spec.state, spec.blocks).size_bytes
         needs[0] = replace(needs[0], optimizer_bytes=own)
@@ -154,7 +157,8 @@ def _own_bytes() -> int:
 
 
 def _add(shared: Need, spec: Spec, workers: int) -> Need:
-    """Adds one optimizer's shared memory to ``shared``. Counts all but parameters and gradients as optimizer state."""
+    """Returns ``shared`` plus the shared memory that one optimizer needs. Everything other than parameters and
+    gradients is counted as optimizer state."""
     values = spec.table.offsets_bytes()[""]
     size = sum(stop - start for start, stop in in_use(size_bytes(spec), by_place(spec), workers))
     return replace(

@@ -66,14 +66,15 @@ T = TypeVar("T")
 
 
 class Run:
-    """Connects a script with the other workers of its run. ``init`` returns this process's only ``Run``."""
+    """Connects a script with the other workers of its run. Each process has one ``Run``, which ``init`` returns."""
 
     def __init__(self, context: Context | None, elsewhere: Worker | None = None, stages: Stages | None = None) -> None:
-        """``elsewhere``: the worker if the coordinator is on another host; ``context`` is None then. ``stages``:
-        this worker's pipeline stages, if torchrun or Ray started them."""
+        """Pass ``context`` for a worker on the coordinator's host, ``elsewhere`` for a worker on another host, or
+        neither if the script trains alone. ``stages``: this worker's pipeline stages, if torchrun or Ray started
+        them."""
         self._context = context
         seat = None if context is None else LocalSeat(context)
-        self.worker = elsewhere if seat is None else Worker(seat)  # None: the script trains alone
+        self.worker = elsewhere if seat is None else Worker(seat)  # None if the script trains alone
         self._left_out = LeftOut(context)
         if self.worker is not None:
             self.worker.seat.left_out = self._left_out
@@ -81,19 +82,19 @@ class Run:
             tell_where_asked(context)
         self._models: list[nn.Module] = []
         self._wrapped: set[int] = set()  # ``id`` of each wrapped optimizer
-        self._copied: dict[int, torch.Tensor] = {}  # ``id`` -> tensor that was copied to all workers
+        self._copied: dict[int, torch.Tensor] = {}  # tensors already broadcast to all workers, by ``id``
         self._buffers: list[AlikeBuffers] = []
         self._has_wrapped = False
         self._directory: Path | None = None
         self._comparisons: list[BatchComparison] | None = None
-        # With ``--batches-per-step``, random numbers belong to batches, not to workers.
+        # With ``--batches-per-step``, the RNG is seeded per batch, so workers do not get seeds of their own.
         self._seeds = OwnSeeds(0 if self.worker and self.worker.job.batches_per_step else self._rank)
         self._stages = stages
         if self.worker is not None and self.worker.seat.is_behind:
             RepeatedOutput(self._is_repeating, self._tell)
         self._parties: WorkerParties | None = None
         self._tables: WorkerTables | None = None  # None until an optimizer with an Embedding is wrapped
-        self._loaders = weakref.WeakSet[Any]()  # what yields the batches of each wrapped loader
+        self._loaders = weakref.WeakSet[Any]()  # the batch iterators behind the wrapped loaders
         if context is not None and context.job.parties:
             from paceline.columns.worker_parties import WorkerParties
 
@@ -109,7 +110,8 @@ class Run:
 
     @property
     def num_workers(self) -> int:
-        """The number of workers that the run should have, including lost ones. ``paceline scale`` changes it."""
+        """The run's target number of workers, which includes workers that are currently lost. ``paceline scale``
+        changes it."""
         self._left_out.asked_number = True
         return self.worker.seat.num_workers if self.worker else 1
 
@@ -119,8 +121,9 @@ class Run:
 
     @property
     def is_main(self) -> bool:
-        """True on worker 0, which should print and save; if it is lost for good, on the next worker. False while a
-        restarted worker replays finished epochs, and on all workers while ``paceline plan`` tries the script."""
+        """True on the one worker that should print and save: worker 0, or the next worker if worker 0 is permanently
+        lost. False while a restarted worker replays finished epochs, and on all workers during the trial run of
+        ``paceline plan``."""
         is_first = self.worker is None or self.worker.seat.is_first
         return is_first and not (self.worker and self.worker.seat.is_behind) and not is_trial()
 
@@ -131,8 +134,8 @@ class Run:
 
     @property
     def stepped(self) -> bool:
-        """False if the last ``optimizer.step()`` has only stored a gradient, since this worker has another batch of the
-        same step. Always True without ``--batches-per-step``."""
+        """False if the last ``optimizer.step()`` has only stored a gradient, because this worker must compute another
+        batch for the same step. Always True without ``--batches-per-step``."""
         return self.worker is None or self.worker.stepped
 
     @property
@@ -198,7 +201,8 @@ class Run:
         return wrapped[0] if len(wrapped) == 1 else wrapped
 
     def columns(self, name: str, build: Callable[[], Columns]) -> Columns:
-        """Returns a module that maps row numbers of a table to vectors. ``module.rows(*keys)`` returns row numbers.
+        """Returns a module that maps row numbers of the data table ``name`` to feature vectors. ``module.rows(*keys)``
+        looks up the row numbers for keys.
 
         ``build`` reads the table and returns ``paceline.Columns``. With ``--apart NAME``, only one separate process
         calls ``build`` and has the table. Call this on every worker, before ``wrap``. Raises ConfigError, UsageError.
@@ -249,7 +253,8 @@ class Run:
         return mean_of(values, weight, self._add_up)
 
     def log(self, loss: Any = None, **values: Any) -> None:
-        """Logs the loss and other numbers for this step; after the training loop, for the epoch.
+        """Logs the loss and other numbers. Inside the training loop they belong to the current step; after it, to the
+        epoch.
 
         The loss is averaged over workers, weighted by samples. Other values are those of worker 0.
         """
@@ -258,7 +263,8 @@ class Run:
             self.worker.seat.log(None if loss is None else _number("loss", loss), numbers)
 
     def _is_repeating(self) -> bool:
-        """True while the script of a restarted or resumed worker repeats finished epochs, after the first loader."""
+        """True while the script of a restarted or resumed worker replays finished epochs. False until the script first
+        iterates over a wrapped loader."""
         return self.worker is not None and self.worker.loops.has_begun and self.worker.seat.is_behind
 
     def _add_up(self, own: Numbers, call: str) -> Numbers:
@@ -281,7 +287,8 @@ class Run:
             self.worker.seat.leaves(weight_files.FinalWeightsFile(Path(job.leave), self._models))
 
     def _when_known(self, item: T, wrap: Callable[[T], None]) -> None:
-        """Calls ``wrap(item)`` now; or at the first batch, if the model's layers are divided among hosts then."""
+        """Calls ``wrap(item)`` now, unless parameters of ``item`` may move to pipeline stages on other hosts. In that
+        case, the call is deferred to the first batch, when the layers have been assigned."""
         if self._stages is not None and self._stages.concern(item):
             self._stages.later(partial(wrap, item))
         else:
@@ -306,7 +313,8 @@ class Run:
         self._read_rows_early()
 
     def _read_rows_early(self) -> None:
-        """Makes all wrapped loaders show their batches to the embeddings, whichever was wrapped first."""
+        """Makes all wrapped loaders pass their batches to the embedding tables, so that these can prefetch rows. Is
+        called after wrapping a loader or an optimizer, since the script may wrap them in either order."""
         if self._tables is not None:
             for loader in self._loaders:
                 loader.seen, loader.coming = self._tables.see, self._tables.read_ahead
@@ -318,8 +326,9 @@ class Run:
             self._stages.step_stages(optimizer)
 
     def _wrap_model(self, model: nn.Module) -> None:
-        """Copies worker 0's frozen parameters and buffers to all workers. Later changes stay on one worker, except for
-        values that the script loads into the model: these are sent to all workers."""
+        """Broadcasts worker 0's frozen parameters and buffers to all workers, and sets up buffer averaging, checks and
+        pipelining for ``model``. Later in-place changes to frozen parameters stay on one worker, but values that the
+        script loads into the model are sent to all workers."""
         assert self.worker is not None
         tensors = [one for one in (*model.named_parameters(), *model.named_buffers()) if not is_remote(one[1])]
         tensors = [one for one in tensors if not is_window(one[1])]
@@ -375,12 +384,14 @@ class Run:
                 self._tell(f"memory: worker 0 at most {sizes[0]}{stages}")
 
     def _tell(self, text: str, kind: str = "alarm") -> None:
-        """Shows a message to the user if this is worker 0. ``kind``: see events.Notice."""
+        """Shows a message to the user if this is worker 0. ``kind``: the message's category, as in
+        ``events.Notice``."""
         if self.worker is not None and self._rank == 0:
             self.worker.seat.tell(text, kind)
 
     def _before_pass(self, dealing: Dealing) -> Iterator[Any] | None:
-        """Before each loop over a loader: may fork a copy that compares training. Returns batches there, else None."""
+        """Runs before each iteration over a wrapped loader. May fork a copy of this process to check that distributed
+        training is correct. Returns the batches to train on in that copy, and None in the worker itself."""
         self._seeds.draw()
         if self._comparisons is None:
             self._comparisons = comparisons(self.worker, self._models, self._tell)

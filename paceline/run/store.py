@@ -1,6 +1,7 @@
-"""Named tensors that all workers share, and use directly with ``push``, ``pull`` and ``wait``.
+"""A parameter-server API: named tensors that all workers share and access with ``push``, ``pull`` and ``wait``.
 
-The parameter servers, or else the workers, apply pushed values in order of arrival, whatever ``--pace`` is.
+Pushed values are applied in order of arrival, whatever ``--pace`` is. The parameter servers apply them, or the workers
+if the run has no servers.
 """
 
 from __future__ import annotations
@@ -83,7 +84,8 @@ class Store:
         return parameter.detach().clone()
 
     def wait(self, handle: int | None = None) -> None:
-        """Blocks until this worker's pushes up to this handle are applied. None: until all its pushes are."""
+        """Blocks until this worker's pushes up to ``handle`` are applied; if ``handle`` is None, until all of them
+        are."""
         if handle is not None and not 1 <= handle <= self._pushed:
             raise UsageError(
                 f"wait got handle {handle}; {self._pushed} pushes were made, so it must be 1 to {self._pushed}"

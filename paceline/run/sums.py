@@ -16,12 +16,13 @@ from paceline.errors import UsageError
 from paceline.memory.sum_area import Numbers
 
 Flat: TypeAlias = "npt.NDArray[np.int64] | npt.NDArray[np.float64]"
-AddUp: TypeAlias = Callable[[Numbers, str], Numbers]  # (numbers, the call as text) -> sums over workers
+AddUp: TypeAlias = Callable[[Numbers, str], Numbers]  # all-reduce: (local numbers, the call as text) -> their sums
 
 
 @dataclass(frozen=True)
 class _Value:
-    """A number, tensor or array, flattened. ``kind``: type and shape in words. ``restore`` undoes the flattening."""
+    """One argument of ``run.sum`` or ``run.mean``, flattened to a 1-D array. ``kind``: its type and shape as text.
+    ``restore``: converts a flat array back to that type and shape."""
 
     flat: Flat
     kind: str
@@ -36,7 +37,7 @@ def sum_of(given: Sequence[Any], add_up: AddUp) -> Any:
 def mean_of(given: Sequence[Any], weight: Any, add_up: AddUp) -> Any:
     values = [replace(value, flat=value.flat.astype(np.float64)) for value in _values("run.mean", given)]
     weight, own = _checked(weight), _joined(values)
-    # A value with weight 0 may be NaN, such as the mean loss of no batches.
+    # Avoids 0 * NaN: a value with weight 0 may be NaN, such as the mean loss of no batches.
     weighted = own.others * weight if weight else np.zeros_like(own.others)
     sent = Numbers(own.integers, np.append(weighted, weight))
     total = add_up(sent, _call("run.mean", values))

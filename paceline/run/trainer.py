@@ -26,7 +26,8 @@ _MODEL = "model.safetensors"
 
 @dataclass(frozen=True)
 class Trained:
-    """``model``: the object that was passed in, with trained weights. ``history``: one dict for each training step."""
+    """The result of ``Trainer.train`` and ``fit``. ``model``: the object that was passed in, now with trained weights.
+    ``history``: one dict of metrics for each training step."""
 
     model: nn.Module
     history: list[dict[str, Any]] = field(repr=False)
@@ -34,7 +35,7 @@ class Trained:
     summary: Summary
 
     def _repr_png_(self) -> bytes | None:
-        """Shows the picture of the loss in a notebook."""
+        """Returns the loss plot as PNG, which a notebook displays; None if there is no plot."""
         plot = self.directory / "plots" / "loss.png"
         return plot.read_bytes() if plot.exists() else None
 

@@ -1,7 +1,8 @@
 """Loads the initial weights of a run (``--begin-with``), and saves its final weights (``--leave``).
 
 Both are safetensors files with the names of ``model.state_dict()``. If a script wraps several models, the names of the
-second and later models get a prefix: ``model1/layer.weight``. The metadata has the scaling of tables' columns.
+second and later models get a prefix: ``model1/layer.weight``. The file's metadata records how the columns of data
+tables were normalized.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ T = TypeVar("T")
 
 
 def begin(path: Path, model: nn.Module, place: int) -> None:
-    """Loads a model's initial weights. ``place``: its number among the wrapped models. Raises ConfigError."""
+    """Loads the initial weights of ``model`` from ``path``. ``place``: the model's index among the wrapped models.
+    Raises ConfigError."""
     own = re.compile(f"model{place}/" if place else r"(?!model\d+/)")
     found = {name: tensor for name, tensor in _read(path).items() if own.match(name)}
     tables = _load_tables(path, model, place, found)
@@ -59,26 +61,28 @@ class FinalWeightsFile:
         self._buffers: dict[int, Tensor] = {}
 
     def keep_buffers(self) -> None:
-        """Copies the buffers when training ends: later batches of the script still change those of BatchNorm."""
+        """Snapshots the models' buffers when training ends, because any later batch would still change BatchNorm's
+        statistics."""
         buffers = [buffer for model in self._models for buffer in model.buffers()]
         self._buffers = {id(one): one.clone() for one in buffers if not _is_private(one)}
 
     def named(self, shared: Mapping[int, T]) -> dict[str, Tensor | T]:
-        """Returns what the file has, by name: for each parameter in ``shared`` the value there, which belongs to its
-        ``id``; else the tensor itself."""
+        """Returns the entries of the weights file, by name. ``shared`` maps ``id(parameter)`` to a value that is used
+        in place of that parameter. Buffers come from the end-of-training snapshot, if there is one."""
         known: dict[int, Tensor | T] = {**self._buffers, **shared}
         named = [named for place, model in enumerate(self._models) for named in _tensors(model, place)]
         return {name: known.get(id(tensor), tensor) for name, tensor in named}
 
     def save_weights(self, newest: Mapping[int, Tensor]) -> None:
-        """Saves the final weights. ``newest``: ``id`` of a shared parameter -> value. Raises ConfigError, HostError."""
+        """Saves the final weights. ``newest`` maps ``id(parameter)`` to the latest value of each parameter that the
+        workers share. Raises ConfigError, HostError."""
         group = {name: for_file(tensor) for name, tensor in self.named(newest).items()}
         write_weights(self._path, group, as_notes(table_scalings.made))
 
 
 def _load_tables(path: Path, model: nn.Module, place: int, found: Mapping[str, Tensor]) -> tuple[str, ...]:
-    """Loads each ``paceline.Embedding``, whose tensors have as many rows as the file. Returns the prefixes of their
-    names. Raises ConfigError."""
+    """Loads each ``paceline.Embedding`` of the model from ``found``, the file's tensors; the file decides the number of
+    rows. Returns the prefixes of these modules' tensor names. Raises ConfigError."""
     prefixes = []
     for name, module in model.named_modules(remove_duplicate=False):
         if any(map(is_window, module.parameters(recurse=False))):
@@ -110,5 +114,5 @@ def _tensors(model: nn.Module, place: int) -> Iterator[tuple[str, Tensor]]:
 
 
 def _is_private(tensor: Any) -> bool:
-    """True if the parameter belongs to another owner's process, which keeps the values secret."""
+    """True if the parameter belongs to another data owner's process, which keeps the values secret."""
     return is_remote(tensor) and tensor.home.is_private

@@ -24,7 +24,8 @@ from paceline.run import schedules
 
 
 class _State(defaultdict[Any, Any]):
-    """``optimizer.state`` while workers share the real state. Notes that the script has cleared it."""
+    """Stands in for ``optimizer.state`` while the real state is shared between workers. Records whether the script has
+    called ``clear()``."""
 
     is_cleared = False
 
@@ -37,7 +38,8 @@ class WrappedOptimizer:
     """Makes ``step()`` of one of the script's optimizers exchange gradients or parameters with the other workers.
 
     If the optimizer contains another one, as SAM, Lookahead and accelerate's do, only the inner ``step()`` is replaced.
-    When the script unfreezes parameters, or adds, removes or replaces some, the next step first shares all again.
+    When the script unfreezes parameters, or adds, removes or replaces some, the next step first shares the new set of
+    parameters with the other workers.
     """
 
     def __init__(
@@ -71,7 +73,8 @@ class WrappedOptimizer:
 
     def _share(self, replaces: int | None = None) -> ScriptOptimizer:
         """Shares the optimizer's parameters with the other workers. All workers must make this call at the same line of
-        the script. ``replaces``: ``_index`` of this optimizer if it was shared before."""
+        the script. ``replaces``: the optimizer's index among the wrapped optimizers, if its parameters were shared
+        before."""
         optimizer, worker, models = self._optimizer, self._worker, self._models
         everything = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         names, with_rows = names_of(everything, models), parameters_with_rows(models)
@@ -129,8 +132,8 @@ class WrappedOptimizer:
                     loss = closure()
             self._share_new()
             self._share_cleared_state()
-            optimizer._opt_called = True  # type: ignore[attr-defined]  # what schedulers look for
-            if self.exchange.steps_by is not None:  # ``steps_by`` calls the original ``step``, and so the hooks
+            optimizer._opt_called = True  # type: ignore[attr-defined]  # else LR schedulers warn of a missing step
+            if self.exchange.steps_by is not None:  # this path calls the original ``step``, which runs the step hooks
                 self._exchange()
                 return loss
             for hook in list(optimizer._optimizer_step_pre_hooks.values()):
@@ -144,11 +147,12 @@ class WrappedOptimizer:
                 hook(optimizer, (), {})
             return loss
 
-        step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]  # a scheduler that was created before still counts steps
+        step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]  # keeps LR schedulers from patching it again
         optimizer.step = step  # type: ignore[method-assign]
 
     def _show_state(self) -> None:
-        """Lets ``state_dict()``, ``train()`` and ``eval()`` of third-party optimizers see the shared state."""
+        """Patches ``state_dict()``, ``train()`` and ``eval()`` of a third-party optimizer, so that they see the
+        optimizer state that is kept in shared memory."""
         optimizer = self._optimizer
 
         def save(_: Any, saved: dict[str, Any]) -> None:
@@ -165,7 +169,8 @@ class WrappedOptimizer:
                 setattr(optimizer, name, _with_state(optimizer, getattr(optimizer, name)))
 
     def _copy_to_param_groups(self) -> None:
-        """Copies settings that the step itself has changed, such as Prodigy's ``d``, to the script's optimizer."""
+        """Copies hyperparameters that the optimizer step itself has changed, such as Prodigy's ``d``, from shared
+        memory to the ``param_groups`` of the script's optimizer."""
         exchange = self.exchange
         if exchange.spec.together and isinstance(exchange, Exchange) and exchange.in_rounds is not None:
             places = together.kept_with(exchange.spec.state)
@@ -173,7 +178,8 @@ class WrappedOptimizer:
             together.show_numbers(self._optimizer.param_groups, states)
 
     def _replace_zero_grad(self, optimizer: optim.Optimizer) -> None:
-        """Makes the worker count the samples in the gradient from zero after each ``zero_grad()``."""
+        """Patches ``optimizer.zero_grad()`` to also reset the worker's count of the samples in the accumulated
+        gradient."""
         before = optimizer.zero_grad
 
         @wraps(before)
@@ -185,7 +191,7 @@ class WrappedOptimizer:
 
 
 def _with_state(optimizer: optim.Optimizer, method: Callable[[], Any]) -> Callable[[], Any]:
-    """Returns ``method``, changed so that ``optimizer.state`` has the shared state while it runs."""
+    """Wraps ``method`` so that, while it runs, ``optimizer.state`` is filled with the state from shared memory."""
 
     @wraps(method)
     def call() -> Any:

@@ -16,12 +16,13 @@ _NUMBERS = {  # decimal mark -> pattern of a number
     r"|inf(inity)?)"
     for mark, other in {".": ",", ",": "."}.items()
 }
-# Matches identifiers, whose digits must be kept: 007, 12E5 and +4930123456. Programs write numbers as 1.2e+06 or 1e3.
+# Matches codes that look like numbers but must stay text: 007, 12E5 and +4930123456. Scientific notation as programs
+# write it (1.2e+06, 1e3) does not match.
 _CODE = r"^[+-]?0\d|^\d+E\d+$|^\+\d{7,}$"
 _PLAIN = str.maketrans(
     "\uff10\uff11\uff12\uff13\uff14\uff15\uff16\uff17\uff18\uff19\uff0e\uff0c\uff0d\u2212", "0123456789.,--"
 )
-# Signs of money and percent.
+# Pattern of a currency symbol or code, or of a percent or per-mille sign.
 SIGN = "[$\u20ac\u00a3\u00a5\u20b9%\u2030\u5143]|EUR|USD|GBP|CHF|CNY|JPY|PLN|kr|z\u0142|K\u010d"
 _WITH_SIGN = re.compile(rf"([-+\u2212]?)\s*({SIGN})?\s*([-+\u2212]?\d[\d.,\s'\u2019]*?)\s*({SIGN})?")
 _DATES = ["%Y-%m-%d", "%Y/%m/%d", "%d.%m.%Y", "%d.%m.%y", "%d-%m-%Y", "%m-%d-%Y"]
@@ -34,7 +35,7 @@ _YEARS_AHEAD = 10  # two-digit years are accepted from 2000 up to 10 years from 
 
 
 class TwoWays(ValueError):
-    """A text can be read in two ways. ``fix``: the option that settles it."""
+    """Raised if a cell's text is ambiguous, such as 1,234 or 01/02/2024. ``fix``: how the user can resolve that."""
 
     def __init__(self, text: str, why: str, fix: str) -> None:
         super().__init__(text)
@@ -42,15 +43,15 @@ class TwoWays(ValueError):
 
 
 def numbers(texts: Sequence[str], decimal: str, *, has_missing: bool) -> NDArray[Any] | None:
-    """Returns int64 or float64; None if a text is no number, or a digit would be lost. Raises TwoWays if a text is
-    ambiguous.
+    """Parses the texts as an int64 or float64 array. Returns None if a text is not a number, or if a digit would be
+    lost. Raises TwoWays if a text is ambiguous.
 
     ``decimal``: the decimal mark of the file, "." or ","; "" if unknown.
     """
     if texts and not re.fullmatch(
         r"[-+\d.,e\s'\u2019]+|[+-]?inf(inity)?|true|false", texts[0].translate(_PLAIN), re.IGNORECASE
     ):
-        return None  # the first text is no number; checking a million texts would take a second
+        return None  # early exit if the first text is not a number: checking a million texts takes a second
     lines = "\n".join(texts)
     if _all("true|false", lines):
         lines = lines.lower().replace("true", "1").replace("false", "0")
@@ -82,7 +83,7 @@ def numbers(texts: Sequence[str], decimal: str, *, has_missing: bool) -> NDArray
 
 
 def floats(texts: Sequence[str], decimal: str) -> NDArray[np.float64]:
-    """Returns float64, also for codes such as 007; NaN for a text that is no number."""
+    """Parses the texts as float64, including codes such as 007. A text that is not a number becomes NaN."""
     mark = decimal or "."
     lines = _joined("\n".join(without_sign(texts))).split("\n") if texts else []
     plain = [_with_point(line, mark) if re.fullmatch(_NUMBERS[mark], line, re.IGNORECASE) else "" for line in lines]
@@ -91,7 +92,8 @@ def floats(texts: Sequence[str], decimal: str) -> NDArray[np.float64]:
 
 
 def without_sign(texts: Sequence[str]) -> Sequence[str]:
-    """Returns $1,234.50 as 1,234.50, ($2.00) as -2.00 and 12 % as 12, if all texts have the same sign."""
+    """Strips currency and percent symbols if all texts have the same symbol: $1,234.50 becomes 1,234.50, and 12 %
+    becomes 12. Always turns parentheses into a minus sign: (2.00) becomes -2.00."""
     texts = [re.sub(r"^\((.+)\)$", r"-\1", text) for text in texts]
     found = [_WITH_SIGN.fullmatch(text) for text in texts if text]
     signs = {match and (match[2], match[4]) for match in found}
@@ -101,14 +103,15 @@ def without_sign(texts: Sequence[str]) -> Sequence[str]:
 
 
 def dates(texts: Sequence[str], *, dayfirst: bool | None) -> NDArray[np.datetime64] | None:
-    """Returns datetime64 in UTC; None if the texts are not dates in one format. Raises TwoWays if ambiguous.
+    """Parses the texts as datetime64 in UTC. Returns None if the texts are not dates in one format. Raises TwoWays if
+    ambiguous.
 
     ``dayfirst``: whether 01/02/2024 is in February; None if unknown.
     """
     first = texts[0]
     has_short_year = re.match(r"\d\d?[./]\d\d?[./]\d\d(\D|$)", first)
     if has_short_year and "." in first and not _all(r"\d\d\.\d\d\.\d\d( .*)?", "\n".join(texts)):
-        return None  # such as 1.2.10, which is a version number
+        return None  # a text such as 1.2.10 is a version number, not a date
     is_iso = re.match(r"\d{4}-\d\d-\d\d", first) and min(map(len, texts)) >= 10
     forms = ["ISO8601"] if is_iso else map("".join, product(_DATES, _TIMES))
     forms = [form for form in forms if pd.notna(pd.to_datetime(first, format=form, errors="coerce"))]
@@ -120,7 +123,7 @@ def dates(texts: Sequence[str], *, dayfirst: bool | None) -> NDArray[np.datetime
             text = texts[int(np.argmax(ways[0] != ways[1]))]
             fix = "read_table(..., dayfirst=True), or dayfirst=False"
             raise TwoWays(text, "either the day or the month may come first", fix)
-        ways = ways[:1] if dayfirst else ways[1:]  # as in _DATES
+        ways = ways[:1] if dayfirst else ways[1:]  # ``_DATES`` lists the day-first format before the month-first one
     if not ways:
         return None
     if has_short_year:
@@ -136,8 +139,9 @@ def dates(texts: Sequence[str], *, dayfirst: bool | None) -> NDArray[np.datetime
 
 
 def _joined(lines: str) -> str:
-    """Joins the digits of 12 345, and converts full-width digits. 640 480 stays apart, as it may be two numbers, unless
-    another number of the column shows that spaces separate thousands."""
+    """Removes spaces and apostrophes that separate thousands (12 345 becomes 12345), and converts full-width digits to
+    ASCII. Leaves 640 480 as it is, since it may be two numbers, unless another cell of the column shows that spaces
+    separate thousands."""
     lines, marks = lines.translate(_PLAIN), "\u00a0\u202f'\u2019"
     if re.search(r"^[+-]?(\d\d?( \d{3})+([.,]\d*)?|\d{3}( \d{3})+[.,]\d+)$", lines, re.MULTILINE):
         marks += " "

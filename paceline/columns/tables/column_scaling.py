@@ -1,4 +1,5 @@
-"""Scales a table's columns to model inputs. Each model is saved with its scaling, to convert later tables."""
+"""Converts a table's columns to model inputs: standardizes numbers and one-hot encodes categories. This *scaling* is
+saved with the model's weights, so that later tables are converted in the same way."""
 
 from __future__ import annotations
 
@@ -30,8 +31,9 @@ class Scaling(dict[str, list[Any]]):
 
     @classmethod
     def load(cls, path: str | PathLike[str], *names: str) -> Scaling:
-        """Reads the scaling from a weights file of ``run --leave``, for scripts that use the weights without a run.
-        ``names``: columns that the wanted scaling has, if the file has several scalings. Raises ConfigError."""
+        """Reads the scaling from a weights file that ``paceline run --leave`` has saved, for scripts that use the
+        weights outside a run. If the file has several scalings, ``names`` selects the one with these columns. Raises
+        ConfigError."""
         try:
             there = [one for scalings in read_scalings(Path(path)).values() for one in scalings]
         except (OSError, safetensors.Unusable) as error:
@@ -46,8 +48,8 @@ class Scaling(dict[str, list[Any]]):
         return cls(found[0])
 
     def __call__(self, table: Table) -> NDArray[np.float32]:
-        """Returns float32 [rows, inputs]: columns of numbers, 0/1 inputs for categories, then 0/1 inputs for missing
-        numbers.
+        """Returns the model inputs as float32 [rows, inputs]: standardized numbers, one-hot categories, then 0/1 flags
+        for missing numbers.
 
         A missing number becomes 0, the mean. Warns of categories and missing values that ``fit`` had not seen.
         """
@@ -69,7 +71,8 @@ class Scaling(dict[str, list[Any]]):
         return np.stack([*inputs, *absent], axis=1).astype(np.float32)
 
     def places(self, table: Table, name: str) -> NDArray[np.int64]:
-        """Returns each row's category number, for ``nn.Embedding``: from 1; 0 if missing or unknown."""
+        """Returns each row's category index in column ``name``, for ``nn.Embedding``. Known categories count from 1; a
+        missing or unknown category is 0."""
         known = {text: place for place, text in enumerate(self[name], 1)}
         texts, places = table.texts(name, known=known)
         new = [text for text in texts if text not in known]

@@ -81,14 +81,15 @@ def in_utc(moment: datetime) -> datetime:
 
 
 def _is_typed_time(column: Any) -> bool:
-    """True if the column's dtype is a time. numpy converts such a column faster than Python."""
+    """True if the column has a datetime or timestamp dtype. numpy converts such a column faster than a Python loop."""
     kind = getattr(column, "dtype", getattr(column, "type", ""))
     return str(kind).lower().startswith(("datetime", "timestamp"))
 
 
 def _listed(column: Any) -> list[Any]:
-    """Returns a list of Python objects. numpy would convert whole numbers to floats if a value is missing."""
-    for method in ("to_pylist", "to_list", "tolist"):  # methods of arrow; pandas and polars; numpy and torch
+    """Converts a column to a list of Python objects. Avoids numpy, which turns integers into floats if a value is
+    missing."""
+    for method in ("to_pylist", "to_list", "tolist"):  # methods of arrow, of pandas and polars, of numpy and torch
         if hasattr(column, method):
             return list(getattr(column, method)())
     return list(column)
@@ -118,7 +119,8 @@ def _text(value: Any, name: str) -> str:
 
 
 def _merged(values: list[Any], places: NDArray[np.int64]) -> tuple[list[Any], NDArray[np.int64]]:
-    """Removes None and duplicates from ``values``. Returns the rest, and each row's new index: -1 for None."""
+    """Removes None and duplicates from ``values``. ``places`` has each row's index into ``values``. Returns the
+    remaining values, and each row's index into them: -1 if the row's value was None."""
     seen = numbering()
     moved = np.array([*(-1 if value is None else seen[value] for value in values), -1], np.int64)
     return list(seen), moved[places]

@@ -17,9 +17,9 @@ from paceline.columns.tables.cell_values import TwoWays, dates, floats, numbers,
 from paceline.columns.tables.column_scaling import Scaling, fit
 from paceline.errors import ConfigError
 
-_ERRORS = {"#n/a", "#div/0!", "#value!", "#ref!", "#name?", "#num!", "#null!"}  # Excel's
+_ERRORS = {"#n/a", "#div/0!", "#value!", "#ref!", "#name?", "#num!", "#null!"}  # Excel's error values, in lower case
 _MISSING = {"", "n/a", "<na>", *_ERRORS}
-_WORDS = {"na", "nan", "null", "none"}  # missing values among numbers, dates and codes; texts among words
+_WORDS = {"na", "nan", "null", "none"}  # mean "missing" in a column of numbers, dates or codes, but not in one of words
 _LONG = 200  # columns with longer texts get dtype object, as numpy would pad all texts to the longest one
 
 
@@ -42,7 +42,7 @@ class Table:
         dayfirst: bool | None = None,  # whether 01/02/2024 is in February; None if unknown
     ) -> None:
         self._frame, self._source, self._decimal, self._first_line = frame, source, decimal, first_line
-        self._unread: dict[str, str] = frame.attrs.get("unread", {})  # column with an unsupported type -> that type
+        self._unread: dict[str, str] = frame.attrs.get("unread", {})  # skipped column's name -> its unsupported type
         self._kept, self._dayfirst = set(typed), dayfirst
         self._columns: dict[str, NDArray[Any]] = {}
         self.names: list[str] = [str(name) for name in frame] + list(self._unread)
@@ -79,7 +79,7 @@ class Table:
         return self.fit(*names, rows=fit)(self)
 
     def floats(self, name: str) -> NDArray[np.float64]:
-        """Returns a column of numbers as float64. Raises ConfigError if a cell is no number."""
+        """Returns a column of numbers as float64. Raises ConfigError if a cell is not a number."""
         column, found = self[name], self._named(name)
         if column.dtype.kind in "iuf":
             return column.astype(np.float64)
@@ -97,7 +97,7 @@ class Table:
     def texts(self, name: str, *, known: Collection[str] = ()) -> tuple[list[str], NDArray[np.int64]]:
         """Returns a column's distinct texts, and for each row the index of its text, -1 if the row has none.
 
-        ``known``: texts that are no missing values, whatever the rest of the column is.
+        ``known``: texts that never count as missing, such as a known category named "NA".
         """
         return _words(*self._distinct(self._named(name)), known)
 
@@ -116,7 +116,8 @@ class Table:
         return int(self._first_line + self._frame.index[row] + above.to_numpy().sum())
 
     def _find(self, name: str) -> str | None:
-        """Returns the column with this name. Ignores letter case, spaces and punctuation if no name is equal."""
+        """Returns the name of the column that matches ``name``, or None. Without an exact match, ignores letter case,
+        spaces and punctuation."""
         if name in self.names:
             return name
         alike = [known for known in self.names if _plain(known) == _plain(name)]
@@ -167,7 +168,7 @@ class Table:
             raise self._error(name, row, "can be read in two ways", why=unclear.why, fix=unclear.fix) from None
 
     def _advice(self, name: str, texts: list[str]) -> str:
-        """Returns what makes numbers of a column."""
+        """Returns a suggested fix for the error message about a column whose cells cannot all be read as numbers."""
         for option, mark in (("", self._decimal), ("decimal=',', ", ","), ("decimal='.', ", ".")):
             wrong = [text for text, value in zip(texts, floats(texts, mark), strict=True) if np.isnan(value)]
             if len(wrong) <= min(5, len(texts) - 1) and not re.search(r"[=\d]", "".join(wrong)):
@@ -191,10 +192,11 @@ class Table:
 def _words(
     texts: list[str], places: NDArray[np.int64], known: Collection[str] = ()
 ) -> tuple[list[str], NDArray[np.int64]]:
-    """Removes the missing values from a column of texts, where NA is one only among codes."""
+    """Removes missing values from a text column's distinct ``texts``, and updates the row indices ``places``. NA, null,
+    None and NaN count as missing only if all other texts contain a digit."""
     are_codes = all(re.search(r"\d", text) for text in texts if text.lower() not in _MISSING | _WORDS)
     texts, places = _without(_MISSING | _WORDS if are_codes else _MISSING, texts, places, known)
-    return [text.replace("\u00a0", " ") for text in texts], places  # web pages have such spaces between words
+    return [text.replace("\u00a0", " ") for text in texts], places  # text from web pages has no-break spaces
 
 
 def _without(

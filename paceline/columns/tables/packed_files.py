@@ -41,7 +41,7 @@ def too_large(source: str) -> ConfigError:
 class FileText:
     text: bytes  # CSV in UTF-8
     sep: str = ""  # the separator; "" if unknown
-    unread: dict[str, str] = field(default_factory=dict)  # columns that a table cannot have, with their types
+    unread: dict[str, str] = field(default_factory=dict)  # name -> type of each column left out as unsupported
     told: str = ""  # a message to the user, or ""
 
 

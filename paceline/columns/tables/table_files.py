@@ -15,7 +15,8 @@ from paceline.errors import ConfigError, HostError, PacelineError, UsageError
 if TYPE_CHECKING:
     from paceline.columns.tables.loaded_table import Table
 
-# Numbers that show the decimal mark: 1.234,5 and 1,234.5; then 1.5, 0.123 and 1234.567, but not 1.234.
+# Patterns of numbers that reveal the decimal mark. _BOTH_MARKS matches 1.234,5 and 1,234.5. _ONE_MARK matches 1.5,
+# 0.123 and 1234.567, but not the ambiguous 1.234.
 _BOTH_MARKS = re.compile(r"[+-]?\d{1,3}(?:(?:,\d{3})+(?=\.)|(?:\.\d{3})+(?=,))([.,])\d*")
 _UNCLEAR = r"[+-]?[1-9]\d{0,2}[.,]\d{3}"
 _ONE_MARK = re.compile(rf"(?!{_UNCLEAR}$)[+-]?\d+([.,])\d+")
@@ -27,8 +28,8 @@ def read_table(path: str | PathLike[str], *, table: str = "", **how: Any) -> Tab
 
     Detects the format by the content, not by the file's name. ``table``: the table of a SQLite file or the sheet of a
     workbook, if there are several. ``how``: sheet_name, or options of ``pandas.read_csv``: encoding, sep, decimal,
-    thousands, na_values, dayfirst and dtype. Options that are not given are detected. Leaves out units below the
-    header, and totals and notes at the end, and warns of that. Refuses more than 1 GiB of text or 200 million cells.
+    thousands, na_values, dayfirst and dtype. Options that are not given are detected. Skips, with a warning, rows of
+    units below the header and rows of totals or notes at the end. Refuses more than 1 GiB of text or 200 million cells.
     Raises ConfigError, UsageError, HostError.
     """
     unknown = next((name for name in how if name not in _OPTIONS), None)
@@ -47,7 +48,8 @@ def read_table(path: str | PathLike[str], *, table: str = "", **how: Any) -> Tab
         ) from error
     try:
         told: list[str] = []
-        found = _read(path, table or how.pop("sheet_name", ""), how, told)
+        sheet = how.pop("sheet_name", "")
+        found = _read(path, table or sheet, how, told)
     except (PacelineError, MemoryError):
         raise
     except OSError as error:
@@ -97,16 +99,16 @@ def _chosen_mark(how: dict[str, Any]) -> str:
 
 
 def _decimal_mark(sep: str, rows: list[list[str]]) -> tuple[str, str]:
-    """Finds the decimal mark of a file from its first rows. Returns "" if each column may have another one. Also
-    returns a warning for the user if the mark is ambiguous, else ""."""
+    """Detects a file's decimal mark from its first rows. Returns (mark, warning). The mark is "" if it must be detected
+    for each column separately. The warning for the user is "" unless the mark is a guess."""
     cells = [cell.strip() for row in rows for cell in row]
     for pattern in (_BOTH_MARKS, _ONE_MARK):
         shown = {found[1]: cell for cell in cells if (found := pattern.fullmatch(cell))}
-        if shown.keys() == {","} and sep == "," and pattern is _ONE_MARK:  # decimals, or several answers
+        if shown.keys() == {","} and sep == "," and pattern is _ONE_MARK:  # "1,5" may be a decimal or two values
             what = f"numbers such as {shown[',']!r} are read with decimal commas"
             return "", f"{what}. If these are no decimals: read_table(..., decimal='.')"
         if shown.keys() == {"."} and sep == ";" and pattern is _ONE_MARK and _has_unclear_column(rows):
-            return "", ""  # where commas are decimal marks, times and chapters have points, too: 10.15, 3.1
+            return "", ""  # undecided: files with decimal commas also have points in times (10.15) and sections (3.1)
         if shown:
             return shown.popitem()[0] if len(shown) == 1 else "." if sep == "," else "", ""
     if sep in "\t|" and (unclear := next((cell for cell in cells if re.fullmatch(_UNCLEAR, cell)), "")):
@@ -116,7 +118,7 @@ def _decimal_mark(sep: str, rows: list[list[str]]) -> tuple[str, str]:
 
 
 def _has_unclear_column(rows: list[list[str]]) -> bool:
-    """True if a column has a number such as 1.234, and none that shows its decimal mark."""
+    """True if some column has an ambiguous number such as 1.234, and no number that reveals the decimal mark."""
     columns = ([cell.strip() for cell in column] for column in zip_longest(*rows, fillvalue=""))
     return any(
         any(re.fullmatch(_UNCLEAR, cell) for cell in cells) and not any(map(_ONE_MARK.fullmatch, cells))

@@ -27,7 +27,7 @@ def separator_of(head: str) -> str:
     """Returns the separator that gives most rows the same number of fields."""
     first, *lines = head.split("\n", 100)[:100]
     if "," not in first and lines and all(re.fullmatch(r"[+-]?\d+,\d+\s*|", line) for line in lines):
-        return ";"  # a single column of numbers such as 1,5: the comma is no separator
+        return ";"  # a single column of numbers such as 1,5: the comma is the decimal mark
     if hint := re.match(r"sep=(.)\s*$", first):  # a first line such as sep=; tells Excel the separator
         return hint[1]
     even = {sep: Counter(len(row) for row in read_rows(head, sep) if len(row) > 1) for sep in "\t;|,"}
@@ -37,7 +37,7 @@ def separator_of(head: str) -> str:
 def find_header(rows: list[list[str]], source: str) -> tuple[int, list[str]]:
     """Returns the number of rows above the header, and the column names. Raises ConfigError."""
     filled = [at for row in rows for at, cell in enumerate(row, 1) if cell.strip()]
-    rows = [row[: max(filled)] if any(map(str.strip, row)) else [] for row in rows]  # rows may end with separators
+    rows = [row[: max(filled)] if any(map(str.strip, row)) else [] for row in rows]  # drops trailing empty fields
     width = max(multimode(map(len, filter(None, rows))), default=0)  # the usual number of fields in a row
     at, has_row_names = max(range(len(rows)), key=lambda at: sum(map(bool, rows[at])), default=0), False
     for place, row in enumerate(rows):
@@ -48,7 +48,7 @@ def find_header(rows: list[list[str]], source: str) -> tuple[int, list[str]]:
         is_of_r = len(row) == named == width - 1 and len(below) == width and has_data
         names_most = named >= width or (2 * named >= width and (has_data or 2 * min(named, there) > width))
         if row and row[0].startswith("#") and not has_data:
-            continue  # a comment above the header, which may have as many commas
+            continue  # skips a comment line above the header, even if it has as many fields as the header
         if is_of_r or (row and len(row) >= width and names_most):  # this row is the header
             at, has_row_names = place, is_of_r
             break
@@ -61,7 +61,8 @@ def find_header(rows: list[list[str]], source: str) -> tuple[int, list[str]]:
 
 
 def _below_properties(rows: list[list[str]], at: int) -> int:
-    """Returns the row of names if properties such as Height,34 stand above it, with as many fields; else ``at``."""
+    """Returns the index of the real header row if the supposed header, row ``at``, begins a block of metadata lines
+    such as "Height,34" that have as many fields as the table. Otherwise returns ``at``."""
     filled = [place for place in range(at, len(rows)) if rows[place]]
     above = list(takewhile(lambda place: not FIGURE.fullmatch(rows[place][0]), filled))
     if len(above) < 2 or not all(FIGURE.fullmatch(rows[place][0]) for place in filled[len(above) :]):
@@ -72,7 +73,8 @@ def _below_properties(rows: list[list[str]], at: int) -> int:
 
 
 def _is_data(row: list[str], below: list[list[str]]) -> bool:
-    """True for data such as 5.1,3.5,setosa: the row has a number, and a text that occurs again in its column."""
+    """True if ``row`` looks like data (5.1,3.5,setosa), not like a header: it has a number, and a text that occurs
+    again further down in the same column."""
     has_number = any(re.fullmatch(r"-?\d*[.,]?\d+", cell) for cell in row)
     others = [other for other in below if other != row]  # concatenated files repeat the header
     again = {(place, cell) for other in others for place, cell in enumerate(other) if re.search(r"[^\W\d]", cell)}

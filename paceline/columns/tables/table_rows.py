@@ -1,4 +1,4 @@
-"""Finds rows below a table's header that are no data: units, totals, and notes."""
+"""Finds the rows below a table's header that hold units, totals or notes instead of data."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _TOTALS = {
 
 
 def no_data(frame: Any, empty: NDArray[np.int64], decimal: str) -> dict[int, str]:
-    """Returns the positions of rows that are no data, with the first text of each.
+    """Finds the rows that hold units, totals or notes instead of data. Returns row position -> first non-empty cell.
 
     ``frame``: all rows below the header. ``empty``: positions of empty rows. ``decimal``: the decimal mark, "" if
     unknown.
@@ -40,7 +40,7 @@ def no_data(frame: Any, empty: NDArray[np.int64], decimal: str) -> dict[int, str
         if not _is_unit(row, below, of_figures):
             break
         found[place] = _first(row)
-    gaps = empty if 3 * len(empty) < len(frame) else empty[:0]  # in some files an empty row follows each row
+    gaps = empty if 3 * len(empty) < len(frame) else empty[:0]  # ignores empty rows if they just double-space the file
     notes = _notes(tail, rows.index[-_ROWS:], gaps, of_figures)
     rows = rows.drop(index=[*found, *notes]) if found or notes else rows
     totals: dict[int, str] = {}
@@ -57,7 +57,8 @@ def _cells(frame: Any) -> list[list[str]]:
 
 
 def _are_figures(cells: Sequence[str]) -> bool:
-    """True if most cells of the column's upper half are numbers, dates or times. Notes may follow below."""
+    """True if at least half of the cells in the column's upper half are numbers, dates or times. The lower half is
+    ignored because it may contain notes."""
     known = list(filter(None, cells))
     upper = known[: max(3, len(known) // 2)]
     return 2 * sum(map(bool, map(FIGURE.fullmatch, upper))) >= len(upper) > 0
@@ -72,7 +73,8 @@ def _has_figures(rows: list[list[str]], of_figures: set[int]) -> bool:
 
 
 def _is_unit(row: list[str], below: list[str], of_figures: set[int]) -> bool:
-    """True if only columns of numbers and dates have cells, and these are units, such as %, kg or 1000."""
+    """True if ``row`` is a row of units, such as %, kg or 1000, with cells only in the numeric and date columns
+    (``of_figures``)."""
     filled = [at for at, cell in enumerate(row) if cell]
     if not set(filled) <= of_figures:
         return False
@@ -82,11 +84,12 @@ def _is_unit(row: list[str], below: list[str], of_figures: set[int]) -> bool:
 
 
 def _notes(tail: list[list[str]], places: Any, gaps: Any, of_figures: set[int]) -> dict[int, str]:
-    """Returns the rows of text at the table's end: all below an empty row, or those that begin like a note."""
+    """Finds footnote rows at the table's end: rows of text below an empty row, or rows that begin like a note
+    ("Source:", "*"). Returns row position -> first non-empty cell."""
     data = [row for row in tail if _has_figures([row], of_figures)]
     usual = {
         at for row in data for at, cell in enumerate(row) if _NOTE.match(cell)
-    }  # columns in which data begin so, too
+    }  # the columns in which ordinary data also begins like a note
     found: dict[int, str] = {}
     for at in range(len(tail) - 1, 0, -1):
         row, place = tail[at], int(places[at])
@@ -103,7 +106,8 @@ def _notes(tail: list[list[str]], places: Any, gaps: Any, of_figures: set[int]) 
 
 
 def _is_total(rows: Any, end: int, decimal: str) -> bool:
-    """True if this row alone is named a total, or if it alone has no name, and one of its numbers is a sum."""
+    """True if the row at position ``end`` is a row of totals. Either it is the only row with a label such as "Total",
+    or it is the only row with an empty first cell and one of its numbers is the sum of the rest of its column."""
     row = _cells(rows.iloc[[end]])[0]
     label = _first(row)
     if label.casefold().strip(" :*") in _TOTALS:

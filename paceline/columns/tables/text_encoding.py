@@ -27,8 +27,8 @@ _NO_WORD = re.compile(r"[^\W\d_a-zA-Z]{5}|[a-z][À-ÖØ-ÞŒ]|[^\W\d_][°§€£
 def encoding_of(data: bytes, source: str) -> str:
     """Returns the text's encoding. Warns if another encoding also fits. Raises ConfigError if no encoding fits."""
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
-        return "utf-16"  # spreadsheets name it "Unicode text"
-    low, high = data[:4096:2].count(0), data[1:4096:2].count(0)  # other encodings have no zero bytes
+        return "utf-16"  # spreadsheet programs call this encoding "Unicode text"
+    low, high = data[:4096:2].count(0), data[1:4096:2].count(0)  # counts zero bytes, which only UTF-16 text has
     if max(low, high) > len(data[:4096]) // 50 + 8 * min(low, high):
         return "utf-16-be" if low > high else "utf-16-le"
     try:
@@ -70,7 +70,8 @@ def _by_letters(sample: bytes) -> dict[str, str]:
 
 
 def _by_script(sample: bytes) -> dict[str, str]:
-    """Tries encodings of Cyrillic, Greek, Hebrew, Arabic, Chinese, Japanese and Korean."""
+    """Tries the encodings of Cyrillic, Greek, Hebrew, Arabic, Chinese, Japanese and Korean on ``sample``. Returns
+    decoded text -> encoding name for those that fit best."""
     from charset_normalizer import from_bytes
 
     ways = [

@@ -1,5 +1,5 @@
-"""Reads the rows of a CSV text with pandas. Finds the columns that must stay text, because digits or words would be
-lost."""
+"""Reads the rows of a CSV text with pandas. Keeps a column as text if pandas would lose data in it, such as the zeros
+of 007 or the country code NA."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ import pandas as pd
 from paceline.columns.tables.table_rows import no_data
 from paceline.errors import ConfigError
 
-_SURPLUS = "\0"  # begins the names of extra last columns, which get the fields that have no column in the header
+_SURPLUS = "\0"  # name prefix of the temporary columns that catch fields beyond the header's last column
 # Regular expressions for codes that pandas would read as numbers: 007, 12E5 and +4930123456. Searching for one
 # expression that covers all three takes several times as long.
 _CODES = (rb'0(?<=[\s",;|]0)\d[\d.]*[\s",;|]', rb'E\d+[\s",;|]', rb'\+\d{7,}[\s",;|]')
-_NOTHING = rb'[\s",;|](NA|NULL|null|None|NaN|nan)[\s",;|]'  # finds what may be a word or a missing value
+_NOTHING = rb'[\s",;|](NA|NULL|null|None|NaN|nan)[\s",;|]'  # matches cells that may be a missing value or a real word
 
 
 @dataclass(frozen=True)
@@ -51,7 +51,7 @@ class TextRows:
             options["float_precision"] = "round_trip"  # later versions always read floats exactly
         skipped = [*range(first), *(first + place for place in without)]
         try:
-            with warnings.catch_warnings(action="error", category=pd.errors.ParserWarning):  # warns of dropped fields
+            with warnings.catch_warnings(action="error", category=pd.errors.ParserWarning):  # fails on dropped fields
                 frame = pd.read_csv(io.BytesIO(self.text), skiprows=skipped, **options)
         except pd.errors.EmptyDataError:
             return pd.DataFrame(columns=options["names"], dtype=object)
@@ -65,9 +65,11 @@ class TextRows:
         return frame
 
     def read_texts(self, names: list[str], *, without: Sequence[int]) -> Any:
-        """Reads these columns as they are written. Only empty cells and the user's ``na_values`` are missing."""
+        """Reads the columns ``names`` as unparsed text. Only empty cells and the user's ``na_values`` count as
+        missing."""
         width = len(self.names) + self.surplus
-        last = self.sep.join(['""'] * width) + "\n"  # pandas refuses names beyond the longest row if it reads some only
+        # A dummy row of full width: with ``usecols``, pandas refuses more column names than the longest row has fields.
+        last = self.sep.join(['""'] * width) + "\n"
         rows = replace(self, text=self.text + last.encode())
         return rows.read(without=without, usecols=names, dtype=str, keep_default_na=False).iloc[:-1]
 
@@ -84,8 +86,9 @@ class TextRows:
 
 
 def read_gaps(rows: TextRows, frame: Any, names: list[str], *, without: Sequence[int]) -> Any:
-    """Reads these columns as they are written, at least in the rows where a value is missing."""
-    if b'"' in rows.text:  # a row may have several lines
+    """Rereads the columns ``names`` as unparsed text. The result covers at least the rows in which ``frame`` has a
+    missing value in these columns."""
+    if b'"' in rows.text:  # a quoted cell may span lines, so rows cannot be picked by line number
         return rows.read_texts(names, without=without)
     places, lines = frame.index[frame[names].isna().any(axis=1)], rows.text.splitlines(keepends=True)
     few = b"".join(lines[rows.above + 1 + place] for place in places)
@@ -93,9 +96,10 @@ def read_gaps(rows: TextRows, frame: Any, names: list[str], *, without: Sequence
 
 
 def read_frame(rows: TextRows, decimal: str, told: list[str]) -> Any:
-    """Returns a data frame whose columns are numbers only where pandas cannot misread them, else text.
+    """Reads the rows into a data frame. A column stays text if pandas could misread it as numbers.
 
-    ``decimal``: the decimal mark, "" if unknown. ``told`` gets a message if rows are left out.
+    ``decimal``: the decimal mark, "" if unknown. If rows of units, totals or notes are left out, a warning is appended
+    to ``told``.
     """
     frame, empty = rows.read(), np.array([], np.int64)
     if len(frame) and frame.isna().all(axis=1).any():
@@ -104,7 +108,7 @@ def read_frame(rows: TextRows, decimal: str, told: list[str]) -> Any:
     others = no_data(frame, empty, decimal)
     without = sorted([*empty.tolist(), *others])
     if without:
-        frame = rows.read(without=without)  # with these rows, whole numbers would become floats or texts
+        frame = rows.read(without=without)  # rereads: empty and non-data rows had turned integers into floats or text
     surplus = [name for name in frame if name.startswith(_SURPLUS)]
     if frame[surplus].notna().any(axis=None):
         rows.check_lengths()
@@ -121,7 +125,7 @@ def read_frame(rows: TextRows, decimal: str, told: list[str]) -> Any:
         for name, column in frame.items()
         if name not in typed and _may_lose_digits(column, has_codes, decimal == ".")
     ]
-    if doubtful:  # reads them again, as they are written
+    if doubtful:  # rereads the columns that may have lost digits, as unparsed text
         frame[doubtful] = rows.read_texts(doubtful, without=without)
     if others:
         what = "a row that is" if len(others) == 1 else f"{len(others)} rows that are"

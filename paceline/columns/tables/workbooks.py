@@ -1,4 +1,4 @@
-"""Reads a sheet of a workbook, as Excel, LibreOffice and programs save it."""
+"""Reads one sheet of a spreadsheet file, such as an Excel or LibreOffice workbook."""
 
 from __future__ import annotations
 
@@ -14,14 +14,15 @@ import pandas as pd
 
 from paceline.errors import ConfigError, HostError
 
-_PREFIX = r"(?:\w+:)?"  # of names in XML
-_FORMULA = re.compile(  # a cell: its attributes, its formula, its result
+_PREFIX = r"(?:\w+:)?"  # pattern of an optional XML namespace prefix
+_FORMULA = re.compile(  # matches a formula cell in a sheet's XML; groups: attributes, formula, cached result
     rf"<{_PREFIX}c\b([^>]*)>\s*<{_PREFIX}f\b[^>]*?(?:/>|>([^<]*)</{_PREFIX}f>)\s*(?:<{_PREFIX}v>([^<]*)<)?"
 )
 
 
 def sheet_text(data: bytes, sheet: str, source: str) -> tuple[bytes, str]:
-    """Returns one sheet as text with tabs: the sheet with this name, or the first visible one with a table.
+    """Returns one sheet as tab-separated text: the sheet named ``sheet``, or by default the first visible one with a
+    table.
 
     Also returns a message to the user if other visible sheets have cells, too, else "".
     """
@@ -53,8 +54,8 @@ def _locked(source: str) -> ConfigError:
 
 
 def _first_table(book: Any, names: list[str], source: str) -> tuple[str, str]:
-    """Returns the first visible sheet with several rows and columns, or else the first that is not empty; and the
-    message."""
+    """Chooses the sheet to read: the first visible one with several rows and columns, or else the first non-empty one.
+    Returns its name, and a warning that lists the other visible non-empty sheets ("" if there are none)."""
     from python_calamine import SheetVisibleEnum
 
     is_visible = {one.name: one.visible == SheetVisibleEnum.Visible for one in book.sheets_metadata}
@@ -68,7 +69,8 @@ def _first_table(book: Any, names: list[str], source: str) -> tuple[str, str]:
 
 
 def _without_result(data: bytes, sheet: str) -> Iterator[tuple[int, int, str]]:
-    """Yields row, column and text of formulas that have no result, since a program wrote them, not Excel."""
+    """Yields (row, column, formula text) for each formula without a cached result. Such formulas occur in files that a
+    library has written and Excel has never opened."""
     if not data.startswith(b"PK"):
         return
     with zipfile.ZipFile(io.BytesIO(data)) as archive:
@@ -100,5 +102,6 @@ def _attribute(element: ElementTree.Element, name: str) -> str:
 
 
 def _written(cell: Any) -> Any:
-    """Writes a fraction with a last zero, to tell 1.234 from a text that may mean 1234."""
+    """Appends a zero to a float's digits (1.234 becomes 1.2340), so that its point is not later taken for a thousands
+    separator. Returns other cells unchanged."""
     return f"{cell!r}0" if isinstance(cell, float) and "." in repr(cell) and "e" not in repr(cell) else cell

@@ -1,10 +1,10 @@
-"""The *keeper* of a host's row servers: forks them, forks another if one is killed, and ends with the launcher.
+"""The *keeper* supervises a host's row servers: it forks them, replaces a killed one, and exits with the launcher.
 
     a worker --starts--> keeper --forks--> row servers <--requests-- workers, launcher
                            ^--connection, for the whole run-- launcher
 
 The keeper holds the servers' listening sockets, so a request waits while a server is replaced. It deletes the rows when
-it ends; what outlives a run is its checkpoints.
+it exits; only checkpoints outlive a run.
 """
 
 from __future__ import annotations
@@ -37,15 +37,17 @@ if TYPE_CHECKING:
     from paceline.embeddings.servers.row_server import RowServer, Snapshots
 
 MODULE = "paceline.embeddings.servers.keeper"
-NOT_NEEDED = b"no"  # follows the order if another worker has started this host's keeper
+NOT_NEEDED = b"no"  # second line of stdin if this process must exit, because another worker's keeper was first
 _PREFIX = "paceline-rows-"
-_LAUNCHER_S = 300.0  # time limit for the launcher's connection, which comes when all hosts have a keeper
-_STRANGERS = 64  # connections that may be in the handshake at once
+_LAUNCHER_S = 300.0  # time limit for the launcher to connect, which it does once every host has started this process
+_STRANGERS = 64  # maximum number of connections that are not authenticated yet
 _SHORT_LIFE_S = 0.05
 
 
 class KeeperOrder(msgspec.Struct, frozen=True):
-    """The first line of a keeper's standard input. ``own``, ``servers``: file descriptors of listening sockets."""
+    """The keeper process's configuration, sent as the first line of its standard input. ``own``, ``servers``: file
+    descriptors of the listening sockets of the keeper and of each row server.
+    """
 
     key: bytes
     run: str
@@ -54,9 +56,10 @@ class KeeperOrder(msgspec.Struct, frozen=True):
 
 
 def main() -> NoReturn:
-    if os.fork():  # the worker that has started this process may be killed, with its children
+    if os.fork():  # detaches from the worker that started this process, which may be killed with its children
         os._exit(0)
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *SENT_BEFORE_THE_END):  # a checkpoint comes first
+    # The run needs the rows for its last checkpoint.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *SENT_BEFORE_THE_END):
         signal.signal(number, signal.SIG_IGN)
     order = msgspec.json.decode(sys.stdin.buffer.readline(), type=KeeperOrder)
     if sys.stdin.buffer.readline().strip() == NOT_NEEDED:
@@ -142,7 +145,7 @@ class ServerKeeper:
 
 
 def serve(number: int, folder: Path, listening: Sequence[socket.socket], key: bytes) -> NoReturn:
-    """Is row server ``number``: answers each connection in a thread of its own."""
+    """Runs row server ``number`` in this process, with one thread per connection."""
     from paceline.embeddings.servers.row_server import RowServer
 
     folder.mkdir(exist_ok=True)
@@ -177,7 +180,7 @@ def _readable(descriptors: Sequence[int], timeout_s: float | None = None) -> lis
 
 
 def delete_abandoned_rows(parent: Path) -> None:
-    """Deletes the folders of keepers that were killed, or whose machine has lost its power."""
+    """Deletes row folders that earlier runs left behind after a kill or a power failure."""
     for old in parent.glob(f"{_PREFIX}*"):
         with suppress(OSError):
             status = old.lstat()

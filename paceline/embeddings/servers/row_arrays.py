@@ -10,7 +10,7 @@ from paceline.errors import ConfigError
 
 
 def bytes_of(tensor: Tensor) -> Bytes:
-    """Returns a view if the tensor is contiguous."""
+    """Returns the tensor's bytes, without a copy if it is contiguous."""
     if not tensor.numel():
         return b""
     array = (tensor.view(torch.int16) if tensor.dtype is torch.bfloat16 else tensor).numpy()  # numpy has no bfloat16

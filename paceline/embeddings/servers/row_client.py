@@ -22,29 +22,32 @@ from paceline.protocol.applied_steps import RecentSteps
 T = TypeVar("T")
 Records = np.ndarray[Any, np.dtype[np.uint8]]  # [rows, bytes of a record]; a record begins with its id
 
-PIECE_BYTES = 4 << 20  # of records in one message
-_START_S = 180.0  # a slow machine imports torch in a minute
-_LOST_S = 60.0  # the launcher notices a lost machine earlier, and ends the run
+PIECE_BYTES = 4 << 20  # maximum size of the records in one message
+_START_S = 180.0  # time limit for a server to start; a slow machine needs a minute to import torch
+_LOST_S = 60.0  # minimum time to retry a request; the launcher notices a lost machine sooner, and ends the run
 _TRIES = 6
 _AGAIN_S = 0.2
 _ANSWERS: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(row_messages.RowAnswer)
 
 
 class RowClient:
-    """Not thread-safe. A forked process gets connections of its own. The methods raise the server's error, or
-    HostError. ``lost``: set if a host's servers are gone for good, so that no request is sent again."""
+    """Connections to all row servers. Not thread-safe; a forked process opens its own connections.
+
+    Methods raise the server's error, or HostError. The caller sets ``lost`` when servers are permanently gone, which
+    stops all retries.
+    """
 
     def __init__(self, addresses: Sequence[RowAddress], key: bytes, lost: threading.Event | None = None) -> None:
         self._addresses, self._key, self._lost, self._pid = addresses, key, lost, os.getpid()
         self._sockets = dict[int, socket.socket]()
-        self._unread = set[int]()  # servers that will send an answer before they take the next request
-        self.recent: Mapping[int, RecentSteps] = {}  # sent with each request
+        self._unread = set[int]()  # servers whose last answer must be read before the next request
+        self.recent: Mapping[int, RecentSteps] = {}  # each optimizer's latest steps; sent with every request
 
     def __len__(self) -> int:
         return len(self._addresses)
 
     def ask_each(self, orders: Mapping[int, RowOrder], kind: type[T]) -> dict[int, T]:
-        """Sends each of these servers its order, and returns their answers, which must be of this ``kind``."""
+        """Sends each server its request, and returns the answers by server. Each answer must be of type ``kind``."""
         requests = {server: self._encoded(order) for server, order in orders.items()}
         sent = {server for server, request in requests.items() if self._try_to_send(server, request)}
         return {server: self._answer(server, request, kind, server in sent) for server, request in requests.items()}
@@ -53,7 +56,9 @@ class RowClient:
         return [*self.ask_each(dict.fromkeys(range(len(self)), order), kind).values()]
 
     def announce_steps(self) -> None:
-        """Lets the servers apply ``recent`` now. Does not wait; the next request repeats these steps."""
+        """Tells the servers to apply the latest optimizer steps now. Does not wait; the next request lists them
+        again.
+        """
         request = self._encoded(None)
         for server in range(len(self)):
             self._try_to_send(server, request)
@@ -61,7 +66,9 @@ class RowClient:
     def snapshot(
         self, server: int, table: int, checkpoint: int | None = None
     ) -> tuple[row_messages.SnapshotHead, Iterator[Records]]:
-        """Returns a server's part of a table, as it is now or was for this checkpoint. One at a time for each table."""
+        """Returns a snapshot of one server's rows of a table: a new one, or the one taken for ``checkpoint``. Only one
+        snapshot per server and table can be read at a time.
+        """
         head = self.ask_each({server: row_messages.BeginSnapshot(table, checkpoint)}, row_messages.SnapshotHead)[server]
 
         def pieces() -> Iterator[Records]:
@@ -79,7 +86,7 @@ class RowClient:
     def restore(self, table: int, head: bytes, pieces: Iterable[Records]) -> None:
         """Divides the records of a snapshot among the servers."""
         self.ask_all(row_messages.RestoreRecords(table, head, 8, b""), row_messages.Acknowledged)
-        head = head[: 8 + int.from_bytes(head[:4], "little")]  # without the admission counters: see row_records.py
+        head = head[: 8 + int.from_bytes(head[:4], "little")]  # cuts off the occurrence counters, which were just sent
         for records in pieces:
             whose = owners(records[:, :8].copy().view(np.int64)[:, 0], len(self))
             parts = {server: records[whose == server] for server in range(len(self))}

@@ -28,18 +28,20 @@ from paceline.engine.checkpoint.saved_rows import RowHolder, SavedRows
 from paceline.errors import ConfigError, HostError, PacelineError, ServerLost
 from paceline.protocol import messages
 
-_START_S = 180.0  # a slow machine imports torch in a minute
-_END_S = 10.0  # time limit for a keeper to delete its rows
+_START_S = 180.0  # time limit for row servers to start; a slow machine needs a minute to import torch
+_END_S = 10.0  # time limit for a host to stop its row servers and delete their files
 
 
 class RowHosts(RowHolder):
-    """``resume``: the checkpoint that the run continues from. Any thread calls ``report``, with lines for the user and
-    with failures that end the run."""
+    """The launcher's connections to the hosts of row servers. ``resume``: the checkpoint that the run continues from.
+    ``report`` is called from any thread, with messages for the user and with failures that end the run.
+    """
 
     def __init__(self, resume: Path | None, report: Callable[[messages.Alarm | messages.Failed], None]) -> None:
         self._resume, self._report = resume, report
         self._served: ServedTables | None = None
-        self._new = SimpleQueue[tuple[int, str, int] | None]()  # number, name and optimizer of each table to fill
+        # Queue of tables to restore: (table number, name, optimizer index). None stops the thread.
+        self._new = SimpleQueue[tuple[int, str, int] | None]()
         self._keepers = dict[threading.Thread, socket.socket]()
         self._is_closed, self._has_lost = False, threading.Event()
 
@@ -80,7 +82,8 @@ class RowHosts(RowHolder):
         self._new.put(None)
         keepers = dict(self._keepers)
         for sock in keepers.values():
-            with suppress(OSError):  # not that of ``ssl``, which the watching thread uses
+            # Bypasses SSLSocket.shutdown, since another thread still reads from the TLS connection.
+            with suppress(OSError):
                 socket.socket.shutdown(sock, socket.SHUT_WR)
         for thread in keepers:
             thread.join(_END_S)
@@ -122,7 +125,9 @@ class RowHosts(RowHolder):
         return None if self._resume is None else Checkpoints(self._resume.parent.parent).load(self._resume)
 
     def _restore(self, client: RowClient, table: int, name: str, optimizer: int) -> bool:
-        """Sends the servers a table's rows. Returns False if its optimizer is younger than the checkpoint."""
+        """Sends a table's rows from the checkpoint to the servers. Returns False if there is no checkpoint, or if it
+        was saved before the table's optimizer was wrapped.
+        """
         loaded = self._checkpoint
         if loaded is None or optimizer >= len(loaded.documents["state"]["exchanges"]):
             return False

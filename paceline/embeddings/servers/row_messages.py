@@ -1,7 +1,7 @@
-"""Requests to a row server, and its answers. One request on a connection at a time; each may be sent twice.
+"""Requests to a row server, and its answers. A connection carries one request at a time; any may be sent twice.
 
-Tables are numbered in the order in which the script wraps their optimizers. Arrays are their bytes: ids and counts are
-int64, values have the table's dtype, masks have a byte for each id.
+Tables are numbered in the order in which the script wraps their optimizers. Arrays are sent as raw bytes: ids and
+counts are int64, values have the table's dtype, masks have a byte for each id.
 """
 
 from __future__ import annotations
@@ -17,14 +17,15 @@ from paceline.protocol.applied_steps import RecentSteps
 from paceline.protocol.messages import Failed, Number
 
 if TYPE_CHECKING:
-    Bytes: TypeAlias = Any  # any buffer is encoded
+    Bytes: TypeAlias = Any  # the encoder accepts any buffer
 else:
-    Bytes = bytearray  # a copy, since arrays must be aligned
+    Bytes = bytearray  # decoded as a copy, since arrays must be aligned
 
 Rank = Annotated[int, msgspec.Meta(ge=0, lt=MAX_WORKERS)]
 Slot = Annotated[int, msgspec.Meta(ge=0, le=2)]
-FOR_STEP = 0  # the slot for the gradient of a step; slots 1 and 2 take those for norms in turn
-# A table's states: the launcher has not seen it; it is in no checkpoint, so a worker must fill it; it can be trained.
+FOR_STEP = 0  # the server's slot for a step's gradient; gradients sent for a norm alternate between slots 1 and 2
+# States of a table. NEW: not yet handled by the launcher. EMPTY: in no checkpoint, so a worker must send its rows.
+# FILLED: ready for training.
 NEW, EMPTY, FILLED = range(3)
 
 
@@ -39,11 +40,13 @@ class OpenTable(RowMessage, frozen=True):
     name: str
     spec: TableSpec
     optimizer: Number  # index of the wrapped optimizer
-    steps: Number  # how many that has taken
+    steps: Number  # number of steps that the optimizer has taken
 
 
 class TableStatus(RowMessage, frozen=True):
-    """As a request, raises the table's state to ``state``; the answer has the state, and the number of rows."""
+    """As a request, advances the table's state to at least ``state``. As an answer, has its state and number of
+    rows.
+    """
 
     table: Number
     state: Annotated[int, msgspec.Meta(ge=NEW, le=FILLED)] = NEW
@@ -51,7 +54,9 @@ class TableStatus(RowMessage, frozen=True):
 
 
 class RestoreRecords(RowMessage, frozen=True):
-    """Adds records of a snapshot to a table that is not filled yet. Beside records, ``head`` needs no counters."""
+    """Loads records of a snapshot into a table; ignored once the table is ready for training. ``head``: the snapshot's
+    metadata, whose occurrence counters are read only if ``records`` is empty.
+    """
 
     table: Number
     head: bytes
@@ -60,7 +65,7 @@ class RestoreRecords(RowMessage, frozen=True):
 
 
 class WantedRows(msgspec.Struct, frozen=True, array_like=True):
-    """``since``: only rows that have changed since the table had taken so many steps; None: all."""
+    """The ids to read from one table. If ``since`` is set, only rows changed after that step of the table are sent."""
 
     table: Number
     ids: Bytes
@@ -68,17 +73,17 @@ class WantedRows(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReadRows(RowMessage, frozen=True):
-    """Answer: RowsRead."""
+    """Asks for rows of one or more tables. Answer: RowsRead."""
 
     parts: list[WantedRows]
 
 
 class AnsweredRows(msgspec.Struct, frozen=True, array_like=True):
-    steps: Number  # how many the table has taken
-    changed: Bytes  # mask of the ids that have values here; empty if all were wanted
+    steps: Number  # number of steps that the table has taken
+    changed: Bytes  # mask of the requested ids that are in ``values``; empty if the request was for all of them
     values: Bytes
-    rare: Bytes  # mask of the values whose ids are not admitted yet; empty if the table admits all
-    early_share: float = 0.0  # of new ids, how many the table admits at their first occurrence
+    rare: Bytes  # mask of the returned ids that are still too rare to have a row; empty if ``admit`` <= 1
+    early_share: float = 0.0  # estimated fraction of new ids that hash collisions give a row too early
 
 
 class RowsRead(RowMessage, frozen=True):
@@ -86,7 +91,10 @@ class RowsRead(RowMessage, frozen=True):
 
 
 class TableGradient(msgspec.Struct, frozen=True, array_like=True):
-    """A ``RowGradient``, and the class and hyper-parameters of the optimizer. ``used``: None if equal to ``ids``."""
+    """A worker's gradient for one table, with the optimizer's class name (``kind``) and hyper-parameters.
+
+    ``used``: all ids that were looked up, or None if they equal ``ids``. ``counts``: how often each occurred.
+    """
 
     table: Number
     ids: Bytes
@@ -98,7 +106,9 @@ class TableGradient(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoreGradients(RowMessage, frozen=True):
-    """Replaces what this worker has stored in a slot. ``deaths``: how many processes the worker has had before."""
+    """Stores a worker's gradients on the server, replacing those in the same slot. ``deaths``: how many times the
+    worker has been restarted.
+    """
 
     optimizer: Number
     worker: Rank
@@ -118,7 +128,7 @@ class RowNorm(RowMessage, frozen=True):
 
 
 class NormPart(RowMessage, frozen=True):
-    norm: float | None  # None if this server has no value
+    norm: float | None  # None if this server has no gradient values for these tables
 
 
 class KeepSnapshots(RowMessage, frozen=True):
@@ -133,7 +143,9 @@ class SnapshotSize(RowMessage, frozen=True):
 
 
 class BeginSnapshot(RowMessage, frozen=True):
-    """Gives this connection a table's snapshot: that for a checkpoint, or a new one. Answer: SnapshotHead."""
+    """Starts reading a table's snapshot on this connection: the one taken for ``checkpoint``, or else a new one.
+    Answer: SnapshotHead.
+    """
 
     table: Number
     checkpoint: Number | None = None
@@ -180,7 +192,9 @@ RowAnswer: TypeAlias = (
 
 
 class RowRequest(msgspec.Struct, frozen=True, array_like=True):
-    """The server first applies the steps in ``recent`` that it lacks. ``recent``: by the optimizer's index."""
+    """A request to a row server. ``recent``: the latest steps of each optimizer, by its index. The server applies those
+    that it has missed, and then executes ``order``.
+    """
 
     recent: dict[Number, RecentSteps]
     order: RowOrder | None = None
@@ -192,20 +206,20 @@ class RowRequest(msgspec.Struct, frozen=True, array_like=True):
 class RowAddress(msgspec.Struct, frozen=True):
     """Where a process listens: at an abstract Unix socket for its own ``host``, and at ``tcp`` for other hosts."""
 
-    host: str  # see ``this_host``
+    host: str  # identifies the machine: the result of ``this_host()``
     unix: bytes
     tcp: tuple[str, int] | None
 
 
 class KeeperAddresses(msgspec.Struct, frozen=True):
-    """Where a host's keeper listens, and its servers by their numbers."""
+    """The addresses of one host's row servers, by server number, and of the process that supervises them."""
 
     keeper: RowAddress
     servers: dict[Number, RowAddress]
 
 
 class ServedTables(msgspec.Struct, frozen=True):
-    """What workers tell the launcher. ``tables``: the name of each, and the index of its optimizer."""
+    """Tells the launcher the row servers' key and addresses, and each table's name and optimizer index."""
 
     key: bytes
     keepers: list[KeeperAddresses]

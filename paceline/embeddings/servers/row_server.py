@@ -1,7 +1,7 @@
-"""Answers the requests to one row server: looks rows up, keeps gradients, and repeats the run's steps on its rows.
+"""Answers the requests to one row server: looks up rows, stores gradients, and applies the run's steps to its rows.
 
-All state but snapshots is in files, so a new process continues where a killed one has stopped. The order of requests
-and steps: ``protocol/applied_steps.py``.
+All state except snapshots is in files, so a new process continues where a killed one has stopped.
+``protocol/applied_steps.py`` describes how requests and steps are ordered.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from paceline.params.table import DTYPES
 from paceline.protocol.applied_steps import AppliedStep, RecentSteps, steps_to_apply
 from paceline.protocol.messages import Failed
 
-Snapshots = dict[int, RowSnapshot]  # by table
-_CHECKPOINTS = 8  # how many may wait for the launcher
+Snapshots = dict[int, RowSnapshot]  # table number -> snapshot
+_CHECKPOINTS = 8  # maximum number of checkpoints whose snapshots are kept until the launcher reads them
 _REQUESTS = msgspec.msgpack.Decoder(said.RowRequest)
 
 
@@ -51,8 +51,9 @@ class RowServer:
         )
         self._stores = dict[int, RowStore]()
         self._gradients = StoredGradients(folder)
-        self._applied = dict[int, tuple[int, int]]()  # by optimizer: its last step here, and the file with that number
-        self._norms = dict[bytes, float | None]()  # by encoded request, since the last gradient came
+        # Optimizer -> (last applied step, descriptor of the file that stores it).
+        self._applied = dict[int, tuple[int, int]]()
+        self._norms = dict[bytes, float | None]()  # cached norms by encoded request; cleared when a gradient arrives
         self._checkpoints = dict[int, Snapshots]()
 
     def answer(self, request: bytearray, own: Snapshots) -> bytes:
@@ -71,12 +72,12 @@ class RowServer:
         return msgspec.msgpack.encode(said.RequestFailed(failure))
 
     def release(self, snapshots: Snapshots) -> None:
-        """Called when a connection has ended."""
+        """Closes the snapshots of a connection that has ended."""
         with self._lock:
             _close(snapshots)
 
     def close(self) -> None:
-        """Closes the files. Only for a process that continues without its server."""
+        """Closes the server's files. Needed only if the process keeps running afterwards."""
         while self._applied:
             os.close(self._applied.popitem()[1][1])
         while self._checkpoints:
@@ -90,7 +91,9 @@ class RowServer:
             raise ConfigError(f"row server {self._number} received an invalid request: {error}") from None
 
     def _fetch(self, order: said.RowOrder | None, own: Snapshots) -> None:
-        """Waits for the disk without the lock, so that early rows and checkpoints do not hold up the current step."""
+        """Loads the requested rows from disk before the lock is taken, so that prefetches and checkpoints do not delay
+        the current step.
+        """
         if isinstance(order, said.ReadRows):
             for part in order.parts:
                 if part.since is None and (store := self._stores.get(part.table)) is not None:
@@ -187,7 +190,7 @@ class RowServer:
             self._applied[optimizer] = step.number, file
 
     def _apply(self, optimizer: int, step: AppliedStep) -> None:
-        """A table that has taken the step before the server was killed skips it."""
+        """Applies one step to the optimizer's tables. Skips tables that applied it before the server was restarted."""
         for table, sent in self._sent(optimizer, said.FOR_STEP, step.weights).items():
             first = sent[0][0]
             kind = RowAdagrad if first.kind == RowAdagrad.__name__ else getattr(optim, first.kind)
@@ -198,7 +201,7 @@ class RowServer:
     def _sent(
         self, optimizer: int, slot: int, weights: Mapping[int, float]
     ) -> dict[int, list[tuple[said.TableGradient, float]]]:
-        """Returns each table's gradients, and their shares in the average, lowest rank first."""
+        """Returns each table's stored gradients with their weights in the average, lowest rank first."""
         total, found = sum(weights.values()), dict[int, list[tuple[said.TableGradient, float]]]()
         for worker in sorted(weights):
             for gradient in self._gradients.get(optimizer, worker, slot).gradients:
@@ -215,7 +218,8 @@ class RowServer:
         return mean_of(gradients, [share for _, share in sent])
 
     def _norm(self, order: said.RowNorm) -> float | None:
-        if (request := msgspec.msgpack.encode(order)) not in self._norms:  # all workers ask the same
+        # cached, since all workers ask for the same norm.
+        if (request := msgspec.msgpack.encode(order)) not in self._norms:
             sent = self._sent(order.optimizer, order.slot, order.weights)
             averages = [self._average(sent[table]).values for table in order.tables if table in sent]
             norms = [_norm_of(values, order.order) for values in averages if values.numel()]

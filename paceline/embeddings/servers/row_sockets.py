@@ -1,7 +1,7 @@
-"""Connects to row servers and their keepers: by a Unix socket on one host, by TLS with the servers' key between hosts.
+"""Connects to row servers and their supervising processes: by Unix socket within a host, by TLS between hosts.
 
-These are blocking sockets without threads, not the links of ``network/``: a lookup waits for one answer, and a request
-is simply sent again after a broken connection.
+These are blocking sockets without threads, unlike the connections of ``network/``: a lookup waits for one answer, and a
+request is simply sent again after a broken connection.
 """
 
 from __future__ import annotations
@@ -18,15 +18,17 @@ from paceline.memory.borrow import this_host
 from paceline.network import tls
 from paceline.network.job_key import JobKey
 
-MOST_BYTES = 1 << 32  # of a message: the gradient of eight million rows of 128 floats
+MOST_BYTES = 1 << 32  # maximum message size: enough for the gradient of eight million rows of 128 floats
 _GREETING_S = 10.0
-_SILENT_S = 20  # after so long without an acknowledgement, the other host counts as lost
-_JOINED_BYTES = 1 << 16  # smaller messages are copied behind their length, to save a system call
+_SILENT_S = 20  # the other host counts as lost after this long without a TCP acknowledgement
+_JOINED_BYTES = 1 << 16  # smaller messages are joined with their length prefix, to save a system call
 _LENGTH, _CREDENTIALS = struct.Struct("<Q"), struct.Struct("3i")
 
 
 def listen(address: str) -> tuple[RowAddress, list[socket.socket]]:
-    """Opens listening sockets. ``address``: this host's, for other hosts; empty if there are none. Raises HostError."""
+    """Opens a listening Unix socket, and a TCP socket at ``address`` for other hosts unless it is empty. Raises
+    HostError.
+    """
     name, own = b"\0paceline-rows-" + os.urandom(12).hex().encode(), socket.socket(socket.AF_UNIX)
     own.bind(name)
     own.listen(socket.SOMAXCONN)
@@ -42,7 +44,7 @@ def listen(address: str) -> tuple[RowAddress, list[socket.socket]]:
 
 
 def connect(address: RowAddress, key: bytes, patience_s: float) -> socket.socket:
-    """``patience_s``: how long the other process may take to start. Raises OSError."""
+    """Returns an authenticated connection. ``patience_s``: how long the peer may take to start. Raises OSError."""
     with ExitStack() as opened:
         if address.host == this_host() or address.tcp is None:
             sock = opened.enter_context(socket.socket(socket.AF_UNIX))
@@ -73,7 +75,7 @@ def admit(sock: socket.socket, key: bytes) -> socket.socket:
 
 
 def send_message(sock: socket.socket, data: bytes) -> None:
-    """Raises OSError, and HostError if the message is too large."""
+    """Sends a length-prefixed message. Raises OSError, or HostError if the message is too large."""
     if len(data) > MOST_BYTES:
         raise HostError(f"a batch has {len(data) >> 20:,} MB of rows for one server; at most {MOST_BYTES >> 20:,} MB")
     if len(data) < _JOINED_BYTES:
@@ -84,7 +86,7 @@ def send_message(sock: socket.socket, data: bytes) -> None:
 
 
 def receive_message(sock: socket.socket) -> bytearray:
-    """Raises OSError, also if the other process has closed the connection."""
+    """Blocks until a whole message has arrived. Raises OSError, also if the peer has closed the connection."""
     (size_bytes,) = _LENGTH.unpack(_receive(sock, _LENGTH.size))
     if size_bytes > MOST_BYTES:
         raise ConnectionError(f"a message of {size_bytes} bytes was announced")
@@ -108,7 +110,7 @@ def _check_user(sock: socket.socket) -> None:
 
 
 def _prepare(sock: socket.socket, timeout_s: float) -> None:
-    """Makes the kernel notice a lost host, so that a process may take any time to answer."""
+    """Turns on TCP keepalive, so that a lost host is noticed without a time limit on answers."""
     sock.settimeout(timeout_s)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

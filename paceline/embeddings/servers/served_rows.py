@@ -1,7 +1,7 @@
-"""Reads the rows of a worker's embeddings from the row servers: at a lookup, or while the batch before it computes.
+"""Reads the rows of a worker's embeddings from the row servers: at a lookup, or by prefetching them for the next batch.
 
-Rows that came early may be a step old. The first lookup of their batch asks for those that have changed since, of all
-tables in one request. So the result is the same as without reading ahead.
+Prefetched rows may be a step old. So the batch's first lookup reads again those that have changed, for all tables in
+one request. The result is the same as without prefetching.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from paceline.errors import ConfigError, HostError, PacelineError, warning
 from paceline.params.table import DTYPES
 from paceline.protocol.applied_steps import RecentSteps
 
-Places = Tensor | slice  # of a server's ids among all
-_BATCHES = 3  # how many may have rows before the script gets them
+Places = Tensor | slice  # the positions of one server's ids in a tensor of ids
+_BATCHES = 3  # maximum number of upcoming batches whose rows are prefetched
 
 
 def places_by_server(ids: Tensor, servers: int) -> list[Places]:
@@ -43,8 +43,9 @@ class FetchedRows:
         self.ids, self.places = ids, places_by_server(ids, servers)
         self.values = torch.empty(len(ids), spec.width, dtype=DTYPES[spec.dtype])
         self.rare = torch.empty(len(ids), dtype=torch.bool) if spec.admit > 1 else None
-        self.steps: list[int | None] = [None] * servers  # how many the table had taken on each; None: not read yet
-        self.early_share = 0.0  # the highest that a server has reported: see ``AnsweredRows``
+        # The table's step on each server when it was read; None: not read yet.
+        self.steps: list[int | None] = [None] * servers
+        self.early_share = 0.0  # highest fraction of new ids that get a row too early, as reported by any server
         self._asked = [bytes_of(ids if isinstance(own, slice) else ids.index_select(0, own)) for own in self.places]
 
     def wanted(self, table: int, server: int) -> said.WantedRows:
@@ -62,7 +63,9 @@ class FetchedRows:
         self.steps[server], self.early_share = found.steps, max(self.early_share, found.early_share)
 
     def copy_of(self, ids: Tensor) -> tuple[Tensor, Tensor | None] | None:
-        """Returns the values and the mask of rare ids; None unless all ``ids`` are here."""
+        """Returns copies of the values of ``ids`` and of the mask of ids without a row; None if any id was not
+        fetched.
+        """
         if torch.equal(ids, self.ids):
             return self.values.clone(), None if self.rare is None else self.rare.clone()
         if not len(self.ids):
@@ -76,25 +79,30 @@ class FetchedRows:
 @dataclass
 class _BatchRows:
     tables: dict[int, FetchedRows]
-    recent: Mapping[int, RecentSteps]  # the steps that the rows include
+    recent: Mapping[int, RecentSteps]  # the latest optimizer steps that these rows reflect
 
 
 class RowReader:
-    """``client``: for the script's thread. ``early``: for another thread. ``update`` sets ``client.recent``."""
+    """Reads and prefetches rows from the servers. The script's thread uses ``client``, and the prefetch thread uses
+    ``early``. ``update`` is called before reading, to put the latest optimizer steps in ``client.recent``.
+    """
 
     def __init__(self, client: RowClient, early: RowClient, update: Callable[[], None]) -> None:
         self.client, self._early, self.update = client, early, update
-        self.specs = list[TableSpec]()  # by table
-        self.early_shares = dict[int, float]()  # by table, at its last lookup
+        self.specs = list[TableSpec]()  # indexed by table number
+        # Table -> fraction of new ids that get a row too early, at the last lookup.
+        self.early_shares = dict[int, float]()
         self._thread, self._pid = ThreadPoolExecutor(1, "paceline-rows"), os.getpid()
-        self._coming = dict[int, Future[_BatchRows]]()  # by the ``id`` of a batch
+        self._coming = dict[int, Future[_BatchRows]]()  # ``id(batch)`` -> its prefetched rows
         self._current: Future[_BatchRows] | None = None
 
     def read_ahead(self, batch: Any, ids: Mapping[int, Tensor]) -> None:
-        """Begins to read the rows that the script will probably look up with ``batch``. ``ids``: by table."""
+        """Starts prefetching the rows that the script will probably look up with ``batch``. ``ids``: table number ->
+        ids.
+        """
         if ids and self._pid == os.getpid():
             self.update()
-            with suppress(RuntimeError):  # Python starts no work in threads once the main thread has ended
+            with suppress(RuntimeError):  # submit() raises this once the main thread has ended
                 self._coming[id(batch)] = self._thread.submit(self._read_early, ids, self.client.recent)
             if len(self._coming) > _BATCHES:
                 self._coming.pop(next(iter(self._coming))).cancel()
@@ -118,11 +126,11 @@ class RowReader:
         return rows.values, rows.rare
 
     def _batch(self) -> _BatchRows | None:
-        if self._current is None or self._pid != os.getpid():  # a forked process lacks the thread
+        if self._current is None or self._pid != os.getpid():  # a forked process has no prefetch thread
             return None
         try:
             return self._current.result()
-        except PacelineError:  # the lookup asks again, and raises it
+        except PacelineError:  # the prefetch failed; the lookup repeats the request, and raises any error itself
             self._current = None
             return None
 
@@ -154,7 +162,7 @@ class ServedRows:
         return self._reader.read(self._table, ids)
 
     def new_warning(self, name: str) -> str:
-        """Returns a warning, once, if the table admits too many ids early; otherwise an empty text."""
+        """Returns a warning the first time that too many ids get a row too early; otherwise an empty string."""
         if self._has_warned or self._reader.early_shares.get(self._table, 0.0) <= admission.EARLY_SHARE:
             return ""
         self._has_warned = True
@@ -169,7 +177,7 @@ class ServedRows:
 
 
 def _fetch(client: RowClient, tables: Mapping[int, FetchedRows]) -> None:
-    """Reads these rows, or those that have changed since they were read."""
+    """Reads these rows from the servers. Rows that were read before are transferred only if they have changed."""
     orders = {
         server: said.ReadRows([rows.wanted(table, server) for table, rows in tables.items()])
         for server in range(len(client))

@@ -1,7 +1,7 @@
 """Starts the row servers of a run on the hosts of its workers, or finds those that run already.
 
-Workers start them, so that it works alike on one machine and under SSH, torchrun and Ray. Each value that they must
-agree on is that of the first worker to name it.
+Workers start them, so that it works alike on one machine and under SSH, torchrun and Ray. Where workers must agree on a
+value, the first one proposed wins.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from paceline.memory.disk_tensors import folder_on_disk
 from paceline.network.job_key import KEY_BYTES
 
 LOOK_S = 0.02
-_KEEPER_S = 120.0  # time limit for another host's worker to start its keeper
+_KEEPER_S = 120.0  # time limit for a worker on another host to publish the addresses of its row servers
 
 
 class ServerPlan(msgspec.Struct, frozen=True):
-    """Server s is on ``hosts[s % len(hosts)]``."""
+    """The row servers' key and placement: server s runs on ``hosts[s % len(hosts)]``."""
 
     key: bytes
     hosts: list[str]
@@ -39,19 +39,21 @@ class ServerPlan(msgspec.Struct, frozen=True):
 
 
 def name_host(run: RowCalls, rank: int) -> None:
-    """Every worker calls this before a collective call, and ``find_servers`` after it."""
+    """Publishes this worker's host. Every worker must call this, then a collective, then ``find_servers``."""
     run.agree(f"host-{rank}", this_host().encode())
 
 
 def find_servers(run: RowCalls, job: Job, name: str, address: str) -> tuple[bytes, list[KeeperAddresses]]:
-    """Returns the servers' key and addresses. ``name``: the run's. ``address``: see ``row_sockets.listen``. Raises
-    HostError."""
+    """Starts this host's row servers if needed, and returns the key and addresses of all. Raises HostError.
+
+    ``name``: the run's name. ``address``: this host's IP address; empty if the run has only one host.
+    """
     plan = msgspec.msgpack.decode(run.agree("plan", b"") or run.agree("plan", _new_plan(run, job)), type=ServerPlan)
     if this_host() in plan.hosts:
         place = plan.hosts.index(this_host())
         if not run.agree(f"keeper-{place}", b""):
             _start_keeper(run, place, plan, name, address)
-    else:  # this host may have had servers before it was lost
+    else:  # this host gets no servers, but may have files of servers from before it failed
         keeper.delete_abandoned_rows(Path(folder_on_disk()))
     return plan.key, [_await_keeper(run, place) for place in range(len(plan.hosts))]
 
@@ -64,7 +66,9 @@ def _new_plan(run: RowCalls, job: Job) -> bytes:
 
 
 def _start_keeper(run: RowCalls, place: int, plan: ServerPlan, name: str, address: str) -> None:
-    """Starts the keeper before it publishes the addresses, since this worker may be killed in between."""
+    """Starts the process that supervises this host's row servers, and then publishes their addresses. In the reverse
+    order, a worker killed in between would leave addresses that nobody serves.
+    """
     with ExitStack() as opened:
 
         def listen() -> tuple[RowAddress, list[int]]:
@@ -77,7 +81,7 @@ def _start_keeper(run: RowCalls, place: int, plan: ServerPlan, name: str, addres
         process = opened.enter_context(_spawn([*order.own, *(one for its in order.servers.values() for one in its)]))
         assert process.stdin is not None
         addresses = msgspec.msgpack.encode(KeeperAddresses(own[0], {number: one[0] for number, one in servers.items()}))
-        with suppress(BrokenPipeError):  # the launcher tells that the keeper has ended
+        with suppress(BrokenPipeError):  # if the new process has died, the launcher reports it
             process.stdin.write(msgspec.json.encode(order) + b"\n")
             is_first = run.agree(f"keeper-{place}", addresses) == addresses
             process.stdin.write(b"\n" if is_first else keeper.NOT_NEEDED + b"\n")
@@ -91,7 +95,8 @@ def _spawn(descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
         bufsize=0,
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,  # whoever reads the worker's output would wait for the keeper's end
+        # An inherited pipe would make readers of the worker's output wait for this process too.
+        stderr=subprocess.DEVNULL,
         pass_fds=descriptors,
         start_new_session=True,
         env=os.environ | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},

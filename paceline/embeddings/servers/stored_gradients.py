@@ -14,17 +14,20 @@ _REQUESTS = msgspec.msgpack.Decoder(RowRequest)
 
 
 class StoredGradients:
-    """A file for each optimizer, worker and slot, with the last request. A file that was half written when the server
-    was killed is never used: its request had no answer, so that gradient counts only if the worker sends it again."""
+    """Stores the last gradient message of each optimizer, worker and slot in a file.
+
+    A file left half written by a killed server is never used: the worker got no answer, so its gradient counts only if
+    it is sent again.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._orders = dict[tuple[int, int, int], StoreGradients]()
-        self._deaths = dict[int, int]()  # by worker: of the newest process that has sent a gradient
+        self._deaths = dict[int, int]()  # worker -> highest restart count seen in its messages
 
     def put(self, order: StoreGradients, request: bytearray) -> None:
-        """``request``: the encoded request with this order. Raises HostError."""
-        if order.deaths < self._deaths.get(order.worker, 0):  # it was cut off, and has not noticed yet
+        """Stores a worker's gradients. ``request``: the encoded message that contained ``order``. Raises HostError."""
+        if order.deaths < self._deaths.get(order.worker, 0):  # the sender has been replaced, and has not noticed yet
             raise HostError(f"another process has taken the place of worker {order.worker}")
         self._deaths[order.worker] = order.deaths
         place = order.optimizer, order.worker, order.slot
@@ -38,7 +41,7 @@ class StoredGradients:
         self._orders[place] = order
 
     def get(self, optimizer: int, worker: int, slot: int) -> StoreGradients:
-        """Raises ConfigError if the worker has sent nothing."""
+        """Returns the gradients that the worker has stored in this slot. Raises ConfigError if there are none."""
         place = optimizer, worker, slot
         if place not in self._orders:
             try:

@@ -50,9 +50,10 @@ class _OptimizerTables(clipping.SentForNorm):
     index: int
     optimizer: optim.Optimizer
     tables: list[_WrappedTable] = field(default_factory=list)
-    norms: int = 0  # how often their gradients were sent for a norm in this step
-    is_wanted: bool = False  # True while the script asks for a norm of their gradients, until these are sent
-    weights: dict[int, float] | None = None  # worker -> weight of its gradient in that norm; None: not sent
+    norms: int = 0  # how many times the tables' gradients were sent for a norm in this step
+    is_wanted: bool = False  # True from the script's request for a gradient norm until the gradients are sent
+    # Worker -> weight in the average whose norm is taken; None: no gradients sent.
+    weights: dict[int, float] | None = None
     has_other_state: bool = False  # True if the script has loaded or cleared the optimizer's state after ``run.wrap``
 
     def begin_norm(self) -> None:
@@ -64,8 +65,9 @@ class _OptimizerTables(clipping.SentForNorm):
 
 
 class WorkerTables(Follower):
-    """``address``: this host's, for other hosts; empty if the run has only this one. Raises ConfigError if the run's
-    options do not work with embeddings."""
+    """Connects a worker's embeddings to the row servers. ``address``: this host's IP address; empty if the run has only
+    one host. Raises ConfigError if the run's options do not work with embeddings.
+    """
 
     def __init__(self, worker: Worker, address: str) -> None:
         check_job(worker.job)
@@ -80,8 +82,9 @@ class WorkerTables(Follower):
     # --- run.wrap ---
 
     def wrap(self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]) -> Callable[[], None]:
-        """Called before the optimizer is wrapped, which clears its state. Returns a function to call when
-        ``worker.exchanges[index]`` exists. Raises ConfigError."""
+        """Prepares the optimizer's embeddings; must be called before wrapping clears the optimizer's state. Returns a
+        function to call after wrapping, which moves the rows to the servers. Raises ConfigError.
+        """
         check_optimizer(type(optimizer))
         for window in trainable_windows(optimizer):
             if any(window is table.window for table in self._tables):
@@ -95,8 +98,9 @@ class WorkerTables(Follower):
         return partial(self._serve, optimizer, index, models)
 
     def _serve(self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]) -> None:
-        """Moves the embeddings of wrapped optimizer ``index`` to the servers. Blocks until these have all rows of the
-        checkpoint, or else those that worker 0 has loaded. Raises ConfigError, HostError."""
+        """Moves the embeddings of wrapped optimizer ``index`` to the servers. Blocks until the servers have all rows,
+        from the checkpoint or else from the first worker. Raises ConfigError, HostError.
+        """
         reader, own = self._connect(), _OptimizerTables(index, optimizer)
         self._deaths = self._seat.rows.follow_steps(index)
         for number, window in enumerate(trainable_windows(optimizer), len(self._tables)):
@@ -131,7 +135,7 @@ class WorkerTables(Follower):
             )
             addresses = said.server_addresses(self._keepers)
             self._reader = RowReader(RowClient(addresses, self._key), RowClient(addresses, self._key), self._update)
-            self._tell_launcher()  # the keepers wait for it before they start servers
+            self._tell_launcher()  # no server starts until the launcher has connected to its host
         return self._reader
 
     def _fill(self, table: _WrappedTable, client: RowClient) -> None:
@@ -139,7 +143,7 @@ class WorkerTables(Follower):
             state = min(one.state for one in client.ask_all(said.TableStatus(table.number), said.TableStatus))
             if state == said.FILLED:
                 return
-            self._seat.rows.agree("plan", b"")  # learns which worker is the first now, and whether the run has ended
+            self._seat.rows.agree("plan", b"")  # called only to refresh ``is_first`` and to notice if the run has ended
             if state == said.EMPTY and self._seat.is_first:
                 for head, records in table.window.rows.parts():
                     client.restore(table.number, head, records)
@@ -180,8 +184,10 @@ class WorkerTables(Follower):
         return self._reader.client
 
     def _update(self) -> None:
-        """Makes the next requests name the steps that the run has taken since the last call."""
-        if self._pid == os.getpid():  # a copy of the script takes no steps
+        """Collects the optimizer steps taken since the last call, so that the next requests report them to the
+        servers.
+        """
+        if self._pid == os.getpid():  # a process forked by the script takes no steps
             self._note({index: self._seat.rows.new_steps(index) for index in self._optimizers})
 
     def _note(self, newer: dict[int, RecentSteps]) -> None:
@@ -228,7 +234,9 @@ class WorkerTables(Follower):
             self._spoil_dense(own.index)
 
     def _spoil_dense(self, index: int) -> None:
-        """Makes a dense gradient NaN. The run then drops it also if it has been checked before, or is on a GPU."""
+        """Fills one dense gradient with NaN, so that the run drops this worker's whole gradient. This works even if the
+        gradient has been checked already, or is on a GPU.
+        """
         gradients = (parameter.grad for parameter in self._worker.exchanges[index].parameters)
         dense = next((one for one in gradients if one is not None and not one.is_sparse and one.numel()), None)
         if dense is not None:
@@ -248,8 +256,9 @@ class WorkerTables(Follower):
         return [*self._optimizers.values()]
 
     def measuring(self, index: int) -> None:
-        """Sends the gradients before the dense norm, which waits for all workers. A worker is at most one norm ahead of
-        another, so two slots are enough."""
+        """Sends the tables' gradients to the servers before the norm of the dense gradients is computed. That norm
+        waits for all workers, so no worker is more than one norm ahead, and two alternating slots are enough.
+        """
         if (own := self._optimizers.get(index)) is not None and own.is_wanted and self._seat.counts():
             own.norms, own.weights = own.norms + 1, {}
             self._send(own, 1 + own.norms % 2)
@@ -260,9 +269,9 @@ class WorkerTables(Follower):
 
     def norm(self, exchange: _OptimizerTables, chosen: bytes, order: float) -> float:
         own, dense = exchange, self._worker.exchanges[exchange.index]
-        if own.is_wanted:  # the script clips no dense parameter of this optimizer
+        if own.is_wanted:  # not sent yet, because the script clips no dense parameter of this optimizer
             self._worker.norm(dense, bytes(len(dense.parameters)), order)
-        if own.weights is None:  # the script replays finished epochs, or is a copy
+        if own.weights is None:  # the script replays finished epochs, or runs in a forked process
             return 0.0
         tables = [table.number for table, is_chosen in zip(own.tables, chosen, strict=True) if is_chosen]
         asked = said.RowNorm(own.index, 1 + own.norms % 2, own.weights, tables, order)
@@ -308,7 +317,9 @@ def _check_nothing_loaded(own: _OptimizerTables) -> None:
 
 
 def _divided(table: _WrappedTable, gradient: RowGradient, servers: int) -> list[tuple[Any, Any, Any, Any]]:
-    """Returns for each server the bytes of ids, values, used ids and counts."""
+    """Splits a gradient by server. Returns for each server the bytes of the ids, their gradient, all looked-up ids
+    (None if they are the same ids), and their occurrence counts.
+    """
     values, places = gradient.values.to(DTYPES[table.rows.spec.dtype]), places_by_server(gradient.ids, servers)
     are_same = torch.equal(gradient.ids, gradient.used)
     used = places if are_same else places_by_server(gradient.used, servers)

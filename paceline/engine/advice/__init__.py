@@ -1,1 +1,1 @@
-"""Advice about scripts: warns of what trains otherwise with several workers, or makes it train as in one process."""
+"""Warns of script behaviour that changes the result with several workers, and corrects some of it automatically."""

@@ -20,11 +20,12 @@ class FirstGradients:
         self._tell, self._marks, self._is_done = tell, list[int](), not is_on
 
     def look(self, parameters: Sequence[nn.Parameter]) -> None:
-        """Call it before each step."""
+        """Hashes the first few nonzero gradients, then reports one hash of them all. Call it before each step."""
         if self._is_done:
             return
         gradients = [p.grad for p in parameters if p.grad is not None and not p.grad.is_sparse]
-        if any(map(bool, (gradient.any() for gradient in gradients))):  # zero without a loss or a reward
+        # Skip all-zero gradients, as from a batch without a reward: they would be equal on all workers.
+        if any(map(bool, (gradient.any() for gradient in gradients))):
             self._marks.append(fingerprint_of_batch(gradients))
         if len(self._marks) == _STEPS:
             self._tell(hash(tuple(self._marks)) & 2**62 - 1)

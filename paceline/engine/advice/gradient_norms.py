@@ -18,19 +18,20 @@ class HasParameters(Protocol):
     def parameters(self) -> Sequence[nn.Parameter]: ...
 
     @property
-    def spec(self) -> Any: ...  # has the parameters' names
+    def spec(self) -> Any: ...  # the optimizer's description, which includes the parameters' names
 
 
 class GradientNorms:
-    """``every``: number of steps between two measurements; None: measures nothing."""
+    """Measures each layer's gradient norm once in ``every`` steps; never if ``every`` is None."""
 
     def __init__(self, every: int | None) -> None:
         self._every, self._last = every, -1
 
     def measured(self, step: int, exchange: HasParameters) -> dict[str, float]:
-        """Returns the norms of this worker's gradients, by the names under which to log them; {} if none are due.
+        """Returns this worker's gradient norm for each layer, by metric name; {} if no measurement is due.
 
-        All parameters of a module count as one layer: a bias alone may have no gradient, as before a normalisation.
+        All parameters of a module count as one layer, since a bias alone may have no gradient, as before a
+        normalisation.
         """
         if self._every is None or step // self._every == self._last:
             return {}

@@ -1,6 +1,7 @@
-"""Warns if the script reads gradients after ``optimizer.step()``, as for pruning: they are those of one worker.
+"""Warns if the script reads ``p.grad`` after ``optimizer.step()``: it holds one worker's gradient, not the average.
 
-Worker 0 watches ``p.grad`` in Python code, from its first step until the warning.
+Pruning scripts do that, for example. Worker 0 intercepts reads of ``p.grad`` from Python, from its first step until the
+warning.
 """
 
 from __future__ import annotations
@@ -30,15 +31,18 @@ _watching: LateReads | None = None
 class LateReads:
     def __init__(self, tell: Callable[[str], None], *, is_on: bool) -> None:
         self._tell, self._is_on, self._thread = tell, is_on, 0
-        self._read: dict[int, tuple[Tensor, int]] = {}  # parameter ``id`` -> its gradient, and the version when read
-        self._stepped: list[Sequence[nn.Parameter]] = []  # the parameters of each step
-        self.is_open = False  # True from a step until the next batch, or until gradients are cleared
+        # Id(parameter) -> (gradient that the script has read after a step, its ``_version`` then).
+        self._read: dict[int, tuple[Tensor, int]] = {}
+        # The parameter lists of the optimizers that have stepped since the last check.
+        self._stepped: list[Sequence[nn.Parameter]] = []
+        # True while reads of ``.grad`` are recorded: from a step until the next batch or zero_grad.
+        self.is_open = False
 
     def watch_gradients(self, parameters: Sequence[nn.Parameter]) -> None:
-        """Called after each optimizer step."""
+        """Starts to record reads of these parameters' ``.grad``. Called after each optimizer step."""
         global _watching
         if self._is_on:
-            for parameter in parameters if self._read else ():  # read between another optimizer's step and this one
+            for parameter in parameters if self._read else ():  # reads before these parameters' own step are harmless
                 self._read.pop(id(parameter), None)
             self._stepped.append(parameters)
             if _watching is not self:
@@ -47,7 +51,7 @@ class LateReads:
             self.is_open = True
 
     def is_used_by_script(self) -> bool:
-        """True if the script, or a library that it uses, reads or sets the gradient's values now."""
+        """True if the current ``.grad`` access comes from the script or its libraries, and is no mere None check."""
         frame = sys._getframe(2)
         is_users = not str(frame.f_globals.get("__name__")).startswith(("torch.", "paceline."))
         is_here = threading.get_ident() == self._thread
@@ -60,17 +64,17 @@ class LateReads:
         self._read.pop(id(parameter), None)
 
     def forget(self) -> None:
-        """Called when the script adds something up over the workers, perhaps these gradients."""
+        """Forgets the recorded reads. Called on ``run.sum`` and ``run.mean``, which may average these gradients."""
         self._read.clear()
 
     def check_reads(self) -> None:
-        """Called before the next batch, when gradients are cleared, and at the end of the script."""
+        """Warns if the script has read gradients since the step. Called before each batch, on zero_grad, at exit."""
         global _watching
         self.is_open = False
         if self._read:
             stepped = {id(parameter) for parameters in self._stepped for parameter in parameters}
             read = [found for key, found in self._read.items() if key in stepped]
-            # A script may also read a gradient to set it to zero.
+            # Do not warn about gradients that are zero or were modified: the script may have read them to clear them.
             if any(gradient._version == version and gradient.any() for gradient, version in read):
                 self._tell(_READ)
                 self._is_on = False
@@ -83,7 +87,7 @@ class LateReads:
 
 @cache
 def _only_asks(file: str, line: int) -> bool:
-    """True if this line only asks whether a parameter has a gradient."""
+    """True if this source line uses ``.grad`` only to compare it with None."""
     left, count = _ASKS.subn("", linecache.getline(file, line))
     return count > 0 and ".grad" not in left
 

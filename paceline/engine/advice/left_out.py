@@ -1,8 +1,7 @@
-"""Finds what a script has forgotten: models, optimizers and loaders that it has not given to ``run.wrap``, and results
-of an evaluation that it does not add up.
+"""Warns of models, optimizers and loaders not passed to ``run.wrap``, and of evaluations not summed over workers.
 
-Only what is certain is reported: a script that asks for its rank may divide the data itself, and one that asks for the
-number of workers may shorten its schedules by it.
+Only certain mistakes are reported. A script that reads its rank may shard the data itself, and one that reads the
+number of workers may adjust its schedules to it.
 """
 
 from __future__ import annotations
@@ -42,15 +41,21 @@ def _not_wrapped(trained: str) -> str:
 
 
 def _own_parameters(model: nn.Module) -> list[tuple[str, nn.Parameter]]:
-    """Returns the parameters whose values are in this process, with their names. With ``--apart``, others are in a
-    process that may be waiting for this one, so reading them could block for ever."""
+    """Returns the named parameters whose values are in this process.
+
+    With ``--apart``, the other parameters are in a process that may be waiting for this one, so reading them could
+    deadlock.
+    """
     return [(name, one) for name, one in model.named_parameters() if not (is_remote(one) or is_window(one))]
 
 
 class LeftOut:
-    """Warns about what a script has not wrapped. ``context``: None if this process cannot see which loaders were used
-    for evaluation. ``asked_rank``: True if the script has read its rank. ``has_store``: True if it has called
-    ``run.store``, which can add results up, too. ``told``: warnings from another host."""
+    """Warns about models, optimizers and loaders that a script has not passed to ``run.wrap``.
+
+    ``context`` is None if this process cannot see which loaders were used for evaluation. ``asked_rank``: the script
+    has read its rank. ``has_store``: it has called ``run.store``, which can also sum results over workers. ``told``:
+    warnings that were found on another host.
+    """
 
     def __init__(
         self,
@@ -69,9 +74,10 @@ class LeftOut:
         self._optimizers = UnwrappedOptimizers() if sees_steps else None
         self._has_loader = False  # True once the script has wrapped a loader
         self._early: set[int] = set()  # ``id`` of each scheduler that was created before the first loader was wrapped
-        self._has_unwrapped = False  # True once an optimizer was found that is not wrapped
+        self._has_unwrapped = False  # True once an optimizer was found that the script steps but has not wrapped
         self._has_unsummed = False  # True once an evaluation was found whose results were not added up
-        self.were_wrapped: list[nn.Parameter] = []  # of wrapped optimizers that have other parameters now
+        # Parameters that a wrapped optimizer trained before the script changed its parameter list.
+        self.were_wrapped: list[nn.Parameter] = []
         self._found: set[str] = set()  # beginnings of the warnings that were already given
 
     def wrapped(self, model: nn.Module) -> None:
@@ -102,13 +108,13 @@ class LeftOut:
 
     @property
     def is_due(self) -> bool:
-        """True if an optimizer that is not wrapped may have been found since the last check."""
+        """True if the script has kept stepping a further optimizer, perhaps unwrapped, so a new check is due."""
         return self._optimizers is not None and self._optimizers.has_new
 
     def _is_not_summed(self, loaders: int, progress: Progress, *, at_end: bool) -> bool:
         if self.has_store or self.asked_rank or self._context is None or self._has_own_data:
             return False
-        if progress.evaluated_from < max(progress.summed_at, 0):  # nothing was evaluated since the last sum
+        if progress.evaluated_from < max(progress.summed_at, 0):  # no evaluation since the last run.sum or run.mean
             return False
         evaluated, trained = self._context.board.evaluated, self._context.board.trained
         if at_end:
@@ -123,11 +129,11 @@ class LeftOut:
         """Returns a warning if a scheduler was created before ``run.wrap`` and steps after every batch."""
         job = None if self._context is None else self._context.job
         batches = None if job is None else job.batches_per_step
-        if batches == 1 or (job is not None and job.split_batches):  # ``len(loader)`` is the same before and after
+        if batches == 1 or (job is not None and job.split_batches):  # run.wrap does not change len(loader) here
             return []
         cause = f"a step has {batches} batches" if batches else "each worker gets a part of the batches"
         steps = progress.own_steps
-        # The newest comes last. Of schedulers inside another one, such as SequentialLR, that is the outer one.
+        # Only the newest scheduler, the last in this list, is named: with nesting (SequentialLR), it is the outer one.
         early = [one for one in schedulers.find(exchanges) if id(one) in self._early]
         names = [type(one).__name__ for one in early if one.last_epoch >= steps - 1 > progress.passes]
         return [

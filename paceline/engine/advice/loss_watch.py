@@ -18,11 +18,12 @@ _FIX = "look for a logarithm, root or division that can get 0 or less, or for ba
 
 class LossWatch:
     def __init__(self, context: Context, most: int) -> None:
-        """Worker 0 warns after ``most`` losses in a row that are NaN or infinite."""
+        """``most``: the number of NaN or infinite losses in a row after which worker 0 warns."""
         self._channel, self._rank, self._most = context.channel, context.rank, most
         self._in_a_row = 0  # number of NaN or infinite losses since the last finite one
-        self._since = 0  # step of the first of them
-        self._finite_epoch: int | None = None  # last epoch with a finite loss, or the one before the first loss
+        self._since = 0  # step at which the current streak of NaN or infinite losses began
+        # Last epoch with a finite loss. It starts as the epoch before the first logged loss.
+        self._finite_epoch: int | None = None
         self._epoch = 0  # epoch of the newest loss
 
     def record_loss(self, loss: float, step: int, epoch: int) -> None:
@@ -36,7 +37,8 @@ class LossWatch:
         self._in_a_row += 1
         if self._in_a_row == 1:
             self._since = step
-        if self._in_a_row == self._most and self._rank == 0:  # usually, the other workers' losses are NaN, too
+        # One warning is enough: the other workers' are usually NaN, too.
+        if self._in_a_row == self._most and self._rank == 0:
             what = f"the loss is NaN or infinite since step {self._since}"
             self._channel.send(messages.Alarm(warning(what, why=_WHY, fix=_FIX)))
 

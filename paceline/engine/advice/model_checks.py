@@ -14,12 +14,15 @@ from torch.nn.modules.module import register_module_forward_hook
 from paceline.errors import warning
 
 T = TypeVar("T")
-_BATCHES_WITH_STATE = 3  # number of batches in which hidden states are checked
+_BATCHES_WITH_STATE = 3  # only this many first batches are checked for an RNN state carried between batches
 
 
 class OrderCheck:
-    """Warns if the script draws random numbers before it first reads a wrapped ``range``, perhaps to shuffle its data.
-    Returns each item unchanged. Create it when the workers' random numbers begin to differ."""
+    """Warns if the script draws random numbers before it first iterates over a wrapped ``range``.
+
+    It may be shuffling its data, in a different order on each worker. Calling the instance returns the item unchanged.
+    Create it at the point where the workers' RNG states begin to differ.
+    """
 
     def __init__(self, tell: Callable[[str], None]) -> None:
         self._tell: Callable[[str], None] | None = tell
@@ -43,10 +46,14 @@ def _random_states() -> list[object]:
 
 
 def check_states(model: nn.Module, batches: Callable[[], int], tell: Callable[[str], None]) -> None:
-    """Warns if a recurrent layer starts a batch from the hidden state of an earlier batch (truncated backpropagation
-    through time): other workers have the batches in between. ``batches``: how many the script has read."""
+    """Warns if an RNN starts a batch from an earlier batch's hidden state (truncated backpropagation through time).
+
+    That goes wrong because other workers get the batches in between. ``batches`` returns the number of batches that the
+    script has read.
+    """
     layers = {layer for layer in model.modules() if isinstance(layer, nn.RNNBase)}
-    returned: dict[nn.Module, tuple[int, dict[int, Tensor]]] = {}  # layer -> (batch number, tensors of its state)
+    # Layer -> (number of its last batch, the hidden-state tensors that it returned, by address).
+    returned: dict[nn.Module, tuple[int, dict[int, Tensor]]] = {}
 
     def called(layer: nn.Module, inputs: tuple[Any, ...], outputs: Any) -> None:
         if layer not in layers or not layer.training:
@@ -68,7 +75,8 @@ def check_states(model: nn.Module, batches: Callable[[], int], tell: Callable[[s
             handle.remove()
 
     if layers:
-        handle = register_module_forward_hook(called)  # a hook of the layer itself would be copied and saved with it
+        # A global hook, since a hook on the layer itself would be copied and saved with the model.
+        handle = register_module_forward_hook(called)
 
 
 def _by_address(state: Any) -> dict[int, Tensor]:

@@ -25,7 +25,7 @@ class Training(Protocol):
 
 
 def report_rates(context: Context, worker: Training) -> None:
-    """Also concerns schedulers that are not wrapped."""
+    """Patches ``ReduceLROnPlateau.step``, also of unwrapped schedulers, to report the new rate to the launcher."""
 
     @wraps(_usual_step)
     def step(self: ReduceLROnPlateau, metrics: Any, *args: Any, **kwargs: Any) -> None:

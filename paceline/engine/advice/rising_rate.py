@@ -11,18 +11,20 @@ LOWEST, HIGHEST = 1e-6, 10.0
 
 
 def rate_at(step: int, steps: int) -> float:
-    """Returns the learning rate of a step, from 0. Each is the same factor above the one before."""
+    """Returns the learning rate for ``step`` (counted from 0) of an exponential sweep over ``steps`` steps."""
     return float(LOWEST * (HIGHEST / LOWEST) ** (step / max(steps - 1, 1)))
 
 
 class RisingRate:
     def __init__(self) -> None:
         self._steps = int(os.environ.get(VARIABLE, "0"))
-        self._first: list[float] = []  # the script's own rate of each parameter group
+        self._first: list[float] = []  # each parameter group's original learning rate
 
     def set(self, optimizer: optim.Optimizer, step: int) -> None:
-        """Sets the learning rate of the next step, unless ``paceline lr-find`` has not started this script. Rates of
-        other parameter groups keep their ratio to that of the first."""
+        """Sets the next step's learning rate during ``paceline lr-find``; otherwise does nothing.
+
+        The parameter groups keep the ratios between their learning rates.
+        """
         if not self._steps:
             return
         groups = optimizer.param_groups

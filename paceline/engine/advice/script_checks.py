@@ -1,4 +1,4 @@
-"""Warns if the workers' scripts differ: in their data or weights, in the number of epochs, or by writing one file."""
+"""Warns if workers differ in their data, weights or number of epochs, or if several of them write the same file."""
 
 from __future__ import annotations
 
@@ -12,19 +12,22 @@ from paceline.engine.steps.metrics import ROW
 from paceline.errors import warning
 from paceline.protocol import messages
 
-_REPLACED = -1  # stands for the rank of a worker that has been replaced
+_REPLACED = -1  # used in place of a rank for files created by a worker that has since died
 
 
 class ScriptChecks:
     """Finds differences between the workers' scripts, from messages that the workers send."""
 
     def __init__(self) -> None:
-        self._fingerprints: dict[tuple[object, ...], dict[int, int]] = {}  # ("data"/"weights", ...) -> worker -> hash
+        # What is compared, such as ("data", loader, ...) or ("weights", line, ...) -> rank -> reported hash.
+        self._fingerprints: dict[tuple[object, ...], dict[int, int]] = {}
         self._epochs: dict[int, int] = {}  # worker -> its current epoch
         self._ended: dict[int, int] = {}  # worker whose script has ended -> its last epoch
         self._computers: dict[int, int] = {}  # hash of gradients -> the first worker that computed them
-        self._gradients: dict[tuple[int, int], dict[int, messages.SameSamples]] = {}  # (epochs, samples) -> by worker
-        self._rates: dict[tuple[int, int], dict[int, float]] = {}  # (line, time) -> worker -> learning rate
+        # (epoch count, hash of the samples) -> rank -> its report of the gradient computed from these samples.
+        self._gradients: dict[tuple[int, int], dict[int, messages.SameSamples]] = {}
+        # (hash of the script's line, scheduler step) -> rank -> learning rate set by ReduceLROnPlateau.
+        self._rates: dict[tuple[int, int], dict[int, float]] = {}
         self._writers: dict[str, int] = {}  # path -> the first worker that wrote this file
         self._makers: dict[str, int] = {}  # path -> the worker that created this file or folder
         self._warned: set[type] = set()
@@ -57,7 +60,7 @@ class ScriptChecks:
         return text
 
     def _differing(self, rank: int, fingerprint: int, *key: object) -> str:
-        """Returns ``workers 0 and 1`` if these workers have reported different hashes for the same ``key``, else ""."""
+        """Records a worker's hash. Returns a text like "workers 0 and 1" if another's for ``key`` differs, else ""."""
         known = self._fingerprints.setdefault(key, {})
         known[rank] = fingerprint
         other = next((other for other in sorted(known) if known[other] != fingerprint), None)
@@ -112,7 +115,7 @@ class ScriptChecks:
     def _compare_same_samples(self, rank: int, same: messages.SameSamples) -> str:
         known = self._gradients.setdefault((same.epochs, same.mark), {})
         known[rank] = same
-        if 0 not in known:  # worker 0 sends none if the user was warned before
+        if 0 not in known:  # compare only with worker 0, which sends no report if the user was warned before
             return ""
         other = next((other for other in known if _differ(known[0], known[other])), None)
         if other is None:
@@ -174,7 +177,10 @@ class ScriptChecks:
 
 
 def _differ(one: messages.SameSamples, other: messages.SameSamples) -> bool:
-    """True if the gradients differ by more than rounding and noise, and than the script's count of steps may change."""
+    """True if two workers' gradients differ by more than 1 % and by more than three times their noise.
+
+    The 1 % allows for rounding, and for values that depend on a script's own step count.
+    """
     size = max(math.hypot(*one.gradient), math.hypot(*other.gradient))
     return math.dist(one.gradient, other.gradient) > max(0.01 * size, 3 * one.noise, 3 * other.noise)
 

@@ -12,21 +12,22 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from paceline.params import kernels
 from paceline.params.optimizers import stepping
 
-_STEPS = 10  # fewer may be the inner steps of meta-learning, which creates a new optimizer for each task
+_STEPS = 10  # steps before an unwrapped optimizer is reported; meta-learning uses short-lived inner optimizers
 
 
 class UnwrappedOptimizers:
-    """Counts steps of the script's optimizers. Those of wrapped optimizers do not call torch's hooks."""
+    """Counts each optimizer's steps with torch's global step hook, which wrapped optimizers do not trigger."""
 
     def __init__(self) -> None:
         self._steps: WeakKeyDictionary[optim.Optimizer, int] = WeakKeyDictionary()
-        self.has_new = False  # True once another optimizer has taken many steps
+        self.has_new = False  # True if an optimizer has reached ``_STEPS`` steps since the last ``find``
         global _counting
         _counting = (*(one for one in _counting if one() is not None), ref(self))
 
     def note_step(self, optimizer: optim.Optimizer) -> None:
         groups = optimizer.param_groups
-        if any(isinstance(one, nn.Parameter) for one in groups[0]["params"]):  # not paceline's own, for a share of them
+        # Skip paceline's internal optimizers, which update plain tensors (shards), not ``nn.Parameter`` objects.
+        if any(isinstance(one, nn.Parameter) for one in groups[0]["params"]):
             self._steps[optimizer] = steps = self._steps.get(optimizer, 0) + 1
             self.has_new |= steps == _STEPS
 
@@ -46,6 +47,7 @@ def _stepped(optimizer: optim.Optimizer, *_: Any) -> None:
             found.note_step(optimizer)
 
 
-# Once for each process: torch calls its hooks from every thread that steps, and must not find a new one meanwhile.
+# Register the hook once, at import: adding it later could change torch's hook list while another thread iterates over
+# it in a step.
 kernels.own_hooks.add(_stepped)
 register_optimizer_step_post_hook(_stepped)

@@ -33,7 +33,7 @@ import msgspec
 from paceline.engine.checkpoint.safetensors import StreamedFile, Tensor, Unusable, decode, parse, to_pieces
 from paceline.errors import ConfigError, HostError
 
-ROWS = "rows"  # begins the names of the files with the rows of embeddings (saved_rows.py)
+ROWS = "rows"  # prefix of the checkpoint files that hold embedding rows (saved_rows.py)
 _FORMAT = 1
 _MANIFEST = "manifest.json"
 _NEW, _OLD = ".new-", ".old-"
@@ -67,7 +67,8 @@ class Checkpoints:
     def __init__(self, run_directory: Path, keep: int = 2) -> None:
         assert keep >= 1
         self.directory = run_directory / "checkpoints"
-        self.arriving = self.directory / f"{_NEW}copy"  # for files from another node; deleted like a half-written one
+        # Temporary folder for a checkpoint that another machine sends; cleaned up like a half-written checkpoint.
+        self.arriving = self.directory / f"{_NEW}copy"
         self._keep = keep
         self._last: Path | None = None  # the last checkpoint that this object has written
 
@@ -80,14 +81,16 @@ class Checkpoints:
         is_optional: bool = False,
         streamed: Mapping[str, StreamedFile] | None = None,
     ) -> Path:
-        """Writes a checkpoint and returns its folder. Blocks until it is on disk; keep the tensors unchanged.
-        ``is_optional``: raises HostError if the checkpoint would take more than half of the free space.
-        ``streamed``: more files, by their whole names.
+        """Writes a checkpoint and returns its folder. Blocks until it is on disk; the tensors must not change
+        meanwhile.
 
-        ``tensors`` and ``documents`` have the files' contents by name without suffix. A document is a value that
-        msgspec can encode (NaN becomes null), or JSON as ``bytes``. Then deletes all but the ``keep`` newest
-        checkpoints, and those of this or a later step that were written before the run was resumed. Raises HostError if
-        files cannot be written or deleted, ConfigError for invalid names or values.
+        ``tensors`` and ``documents`` map file names, without suffix, to contents. A document is a value that msgspec
+        can encode (NaN becomes null), or JSON as ``bytes``. ``streamed``: further files, by name with suffix.
+        ``is_optional``: raises HostError if the checkpoint would take more than half of the free space.
+
+        Afterwards deletes all but the ``keep`` newest checkpoints, and those of this or a later step that were written
+        before the run was resumed. Raises HostError if files cannot be written or deleted, ConfigError for invalid
+        names or values.
         """
         files = {**_files(tensors, documents), **(streamed or {})}
         try:
@@ -104,8 +107,10 @@ class Checkpoints:
         return new
 
     def adopt(self, folder: Path, step: int, beside: Iterable[str]) -> None:
-        """Makes ``folder``, a copy from another machine, the only checkpoint. First moves its files ``beside`` to the
-        run's directory. Raises ConfigError if the copy is damaged, and then changes nothing; OSError."""
+        """Makes ``folder``, a checkpoint copied from another machine, this run's only checkpoint. ``beside``: names of
+        files in ``folder`` that are moved to the run's directory first. Raises ConfigError, and changes nothing, if the
+        copy is damaged. Raises OSError if files cannot be moved.
+        """
         if self.load(folder).step != step:
             raise ConfigError(f"the copy of the checkpoint of step {step} is of another step")
         for path in (*folder.iterdir(), folder):
@@ -133,8 +138,9 @@ class Checkpoints:
             self.directory.rmdir()
 
     def add(self, folder: Path) -> None:
-        """Moves a checkpoint from below ``arriving`` to the others, and deletes old ones as ``write`` does. The caller
-        has checked it with ``load``, and its files are on disk. Raises OSError."""
+        """Moves a checkpoint received from another machine among this run's checkpoints, and deletes old ones. The
+        caller must have verified it with ``load`` and synced its files to disk. Raises OSError.
+        """
         new = self.directory / folder.name
         _sync(folder)
         if new.exists():
@@ -155,10 +161,10 @@ class Checkpoints:
         return sorted(found, key=_place)
 
     def load(self, path: Path | None = None, *, with_rows: bool = True) -> Loaded:
-        """Loads the checkpoint at ``path``, or the newest checkpoint that is not damaged. Reads every byte,
-        but those of embeddings' rows only ``with_rows``.
+        """Loads the checkpoint at ``path``, or the newest checkpoint that is not damaged, and verifies its hashes.
 
-        Raises ConfigError if there is none, or if the one at ``path`` is damaged.
+        Skips the files with embedding rows unless ``with_rows``. Raises ConfigError if there is no checkpoint, or if
+        the one at ``path`` is damaged.
         """
         if path is not None:
             try:
@@ -191,11 +197,12 @@ class Checkpoints:
         if not self.directory.exists():
             self.directory.mkdir()
             _sync(self.directory.parent)
-        with contextlib.suppress(OSError):  # ``_retire`` tries again and reports the error
+        with contextlib.suppress(OSError):  # the cleanup after writing tries again, and reports the error
             self._sweep()
         # Check the free space first: the run's log files are on the same disk, which must not become full.
         present, size_bytes, free_bytes = self.paths(), _size_bytes(files), self._free_bytes()
-        retired_bytes = size_bytes * max(len(present) + 1 - self._keep, 0)  # deleted soon, and about as large
+        # Estimated size of the old checkpoints that are deleted once this one is written.
+        retired_bytes = size_bytes * max(len(present) + 1 - self._keep, 0)
         if size_bytes > free_bytes or (is_optional and 2 * size_bytes > free_bytes + retired_bytes):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         name = _name(step, present)
@@ -263,7 +270,7 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 
 def _files(tensors: Mapping[str, Mapping[str, Tensor]], documents: Mapping[str, Any]) -> dict[str, StreamedFile]:
-    """Returns each file's name and content, in pieces. Raises ConfigError for a name or value that cannot be stored."""
+    """Returns each file's name and content. Raises ConfigError for a name or value that cannot be stored."""
     files = {f"{stem}.safetensors": to_pieces(f"{stem}.safetensors", group) for stem, group in tensors.items()}
     files |= {f"{stem}.json": [_document(f"{stem}.json", value)] for stem, value in documents.items()}
     for name in files:
@@ -276,7 +283,7 @@ def _files(tensors: Mapping[str, Mapping[str, Tensor]], documents: Mapping[str, 
 
 
 def _for_each(paths: Iterable[Path], call: Callable[[Path], None]) -> None:
-    """Calls ``call`` with each path, also after an OSError. Raises the last one."""
+    """Calls ``call`` with each path, even if some calls raise OSError. Then raises the last such error."""
     last: OSError | None = None
     for path in paths:
         try:
@@ -327,7 +334,7 @@ def _write_file(path: Path, pieces: Iterable[memoryview]) -> _CheckpointFile:
 
 
 def _sync(path: Path, flags: int = os.O_RDONLY | os.O_DIRECTORY) -> None:
-    """Returns when the names of all files in a folder, or the bytes of a file, are on disk. Raises OSError."""
+    """Calls ``fsync`` on a folder or a file. Raises OSError."""
     descriptor = os.open(path, flags | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -390,7 +397,9 @@ def _read_file(folder: int, name: str, file: _CheckpointFile) -> memoryview:
 
 @contextlib.contextmanager
 def _opened(name: str, path: str | Path, is_kind: Any, folder: int | None = None) -> Iterator[tuple[int, int]]:
-    """Yields descriptor and size of a file or folder (``is_kind``). Follows no links, and does not wait for pipes."""
+    """Opens a file or folder, and yields its descriptor and size. Raises Unusable for a symbolic link, or if the check
+    ``is_kind``, such as ``stat.S_ISREG``, fails. Does not block on a named pipe.
+    """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=folder)
         try:

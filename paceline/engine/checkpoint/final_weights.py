@@ -10,8 +10,7 @@ from paceline.errors import HostError
 
 
 def write_weights(path: Path, group: Mapping[str, safetensors.Tensor], notes: Mapping[str, str]) -> None:
-    """Replaces the file at once, so that no reader sees a part of it. Creates its folder. Raises ConfigError,
-    HostError."""
+    """Writes the weights as a safetensors file, atomically, and creates its folder. Raises ConfigError, HostError."""
     pieces = safetensors.to_pieces(path.name, group, notes)
     part = path.with_name(f"{path.name}.part")
     try:

@@ -25,7 +25,8 @@ from paceline.errors import ConfigError
 from paceline.params.packing import Tensors, pack, unpack
 from paceline.protocol.applied_steps import RecentSteps
 
-# Makes the row servers keep their rows for the checkpoint with this number, after these steps of each optimizer.
+# Makes the embedding servers snapshot their rows. Arguments: the checkpoint's number, and for each optimizer the recent
+# steps that the snapshot must include.
 KeepRows = Callable[[int, dict[int, RecentSteps]], SavedRows]
 
 
@@ -52,9 +53,10 @@ class Keeper:
         self.values = KeptValues()
         self._buffers: list[ModelBuffers] = []
         self.models: list[nn.Module] = []  # the wrapped models
-        # Set if ``load`` runs before the script wraps its optimizers: restores their settings, and the buffers, later
+        # Set if a state was loaded before the script wrapped its optimizers. Call it afterwards, to restore their
+        # hyper-parameters and the model buffers.
         self.rest: Callable[[], None] | None = None
-        self.rows: KeepRows | None = None  # set if the script has embeddings on row servers
+        self.rows: KeepRows | None = None  # takes a snapshot on the embedding servers, if the script uses any
 
     def add(self, item: Any) -> None:
         """Saves ``item`` in every checkpoint. Raises ConfigError if it has no ``state_dict`` or ``load_state_dict``."""
@@ -68,7 +70,7 @@ class Keeper:
             self._objects.append(item)
 
     def keep(self, objects: Iterable[Any], values: dict[str, Any]) -> Values:
-        """Does what ``run.keep`` does."""
+        """Implements ``run.keep``: registers objects and named values, so that checkpoints save them."""
         for item in objects:
             self.add(item)
         kept = Values(**values)
@@ -101,11 +103,11 @@ class Keeper:
     def load(
         self, document: dict[str, Any], tensors: Tensors, exchanges: Sequence[KeptOptimizer], *, random: bool = False
     ) -> None:
-        """Restores what ``state`` has returned. ``random``: also restores random generators.
+        """Restores a worker's state from the result of ``state()``. ``random``: also restores the random generators.
 
-        Raises ConfigError if the script now keeps other objects.
+        Raises ConfigError if the script now passes other objects to ``run.keep``.
         """
-        # Checkpoints of version 0.1.0 have wrapped schedulers among the objects, and no others.
+        # Checkpoints of version 0.1.0 store only wrapped schedulers, and list them under "objects".
         objects = self._without_schedulers() if "schedulers" in document else self._objects
         kinds = [type(item).__qualname__ for item in objects]
         if document["kinds"] != kinds:
@@ -140,7 +142,9 @@ class Keeper:
         return schedulers.find(exchanges, self._objects)
 
     def kinds_of_history(self, exchanges: Sequence[schedulers.HasOptimizer]) -> list[str]:
-        """Returns the classes of the objects whose state cannot be found from a number of steps."""
+        """Returns the class names of the kept objects and schedulers whose state cannot be recomputed from a step
+        count, such as ``ReduceLROnPlateau``.
+        """
         known = self.find_schedulers(exchanges)
         others = [item for item in known if not schedulers.needs_nothing(item)]
         return [type(item).__name__ for item in (*self._without_schedulers(), *others)]

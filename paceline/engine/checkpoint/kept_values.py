@@ -1,4 +1,4 @@
-"""Numbers and other values of a script that outlast its process: what ``run.keep(best=0.0)`` returns."""
+"""Holds the named values that a script passes to ``run.keep``, such as ``best=0.0``, which survive a restart."""
 
 from __future__ import annotations
 
@@ -14,14 +14,16 @@ class Values(SimpleNamespace):
 
 
 class KeptValues:
-    """All values that a script keeps, by name. If it keeps a name again, as in each fold, the newest one counts."""
+    """All named values that a script has passed to ``run.keep``. If a name is passed again, as in each fold of a
+    cross-validation, the newest value is saved.
+    """
 
     def __init__(self) -> None:
         self._owners: dict[str, Values] = {}
         self._initial: dict[str, Any] = {}
 
     def add(self, values: Values) -> None:
-        """Raises ConfigError for values that a checkpoint cannot hold."""
+        """Registers the named values of one ``run.keep`` call. Raises ConfigError if a checkpoint cannot hold one."""
         pack(vars(values), {}, "run.keep")
         self._owners |= dict.fromkeys(vars(values), values)
         self._initial |= vars(values)
@@ -30,11 +32,13 @@ class KeptValues:
         return {name: getattr(owner, name) for name, owner in self._owners.items() if hasattr(owner, name)}
 
     def is_unchanged(self, name: str) -> bool:
-        """True if this number or text is the one that the script gave to ``run.keep``."""
+        """True if the kept number or string ``name`` still has the initial value that the script gave to
+        ``run.keep``.
+        """
         return name in self._owners and (getattr(self._owners[name], name, None) == self._initial[name]) is True
 
     def load(self, state: dict[str, Any]) -> None:
-        """Sets the names that the script still has."""
+        """Restores the kept values from ``state``. Ignores names that the script no longer passes to ``run.keep``."""
         for name in self._owners.keys() & state.keys():
             setattr(self._owners[name], name, state[name])
 

@@ -1,4 +1,4 @@
-"""Converts the step counts in a checkpoint from which a run continues at another pace."""
+"""Converts a checkpoint's step counts when a run is resumed with another synchronization mode (``--pace``)."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from paceline.paces import Pace, parse_pace
 
 
 def counted_for(pace: Pace, state: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the checkpoint's ``state`` with step counts as ``pace`` has them: at ``local:H``, an optimizer's number
-    counts how often parameters were averaged; at all other paces, steps."""
+    """Returns the checkpoint's ``state`` with its step counts converted to the synchronization mode ``pace``. At
+    ``local:H``, an optimizer's counter counts parameter averagings; in all other modes it counts steps.
+    """
     step, was_local = state["step"], parse_pace(state["pace"]).averages_parameters
     if was_local == pace.averages_parameters:
         return dict(state)

@@ -37,7 +37,7 @@ DTYPES = {
     "uint8": ("U8", 1),
     "bool": ("BOOL", 1),
 }
-"""What can be stored, by torch's name: the format's name, and bytes a value. The format has no complex128."""
+"""The supported dtypes: torch's name -> (safetensors' name, bytes per value). The format has no complex128."""
 
 _TENSOR_CHARACTERS = 512
 _METADATA = "__metadata__"
@@ -53,7 +53,7 @@ class Tensor(NamedTuple):
 
 
 class StreamedFile(NamedTuple):
-    """The content of a file that may be larger than memory. ``pieces`` can be read once."""
+    """The content of a file that may be larger than memory. ``pieces`` yields its bytes in chunks, only once."""
 
     size_bytes: int
     pieces: Iterable[memoryview]
@@ -72,8 +72,9 @@ class _Entry(msgspec.Struct, frozen=True):
 
 
 def to_pieces(file: str, group: Mapping[str, Tensor], notes: Mapping[str, str] | None = None) -> list[memoryview]:
-    """Returns the file's content in pieces: the header, then the tensors' data, widest dtypes first to align all
-    values. ``notes``: more texts for the header. Raises ConfigError."""
+    """Returns the content of a safetensors file as a list of buffers: the header, then the tensors' data, widest dtypes
+    first to align all values. ``notes``: metadata for the header. Raises ConfigError.
+    """
     for name, tensor in group.items():
         if not 1 <= len(name) <= _TENSOR_CHARACTERS or not name.isprintable() or name == _METADATA:
             raise ConfigError(
@@ -98,8 +99,9 @@ def to_pieces(file: str, group: Mapping[str, Tensor], notes: Mapping[str, str] |
 
 
 def header_of(tensors: Mapping[str, tuple[str, tuple[int, ...]]], notes: Mapping[str, str] | None = None) -> bytes:
-    """Returns what precedes the data in a file. ``tensors``: dtype and shape of each, in the order of their data."""
-    header: dict[str, Any] = {_METADATA: {"format": "pt", **(notes or {})}}  # some readers refuse a file without format
+    """Returns the header of a safetensors file. ``tensors``: name -> (dtype, shape), in the order of their data."""
+    # Some readers reject a file without the "format" entry.
+    header: dict[str, Any] = {_METADATA: {"format": "pt", **(notes or {})}}
     place = 0
     for name, (dtype, shape) in tensors.items():
         code, item_bytes = DTYPES[dtype]
@@ -111,7 +113,7 @@ def header_of(tensors: Mapping[str, tuple[str, tuple[int, ...]]], notes: Mapping
 
 
 def read_notes(path: Path) -> dict[str, str]:
-    """Returns the additional texts in a file's header. Raises OSError, Unusable."""
+    """Returns the metadata in the header of a safetensors file. Raises OSError, Unusable."""
     with path.open("rb") as file:
         length = int.from_bytes(file.read(8), "little")
         text = file.read(length) if length <= _HEADER_BYTES else b""

@@ -6,9 +6,10 @@ import time
 
 from paceline.config import NEVER, Job
 
-FIRST_S = 60.0  # after the first step; shorter runs save nothing
+FIRST_S = 60.0  # seconds from the first step to the first automatic checkpoint; shorter runs save none
 SHORTEST_S, LONGEST_S = 60.0, 1800.0
-# Of the time, for a worker's wait until its tensors are copied. As much again is allowed for the cores that write them.
+# Fraction of the training time that a worker may spend copying tensors for automatic checkpoints. Writing them in the
+# background may cost about the same again.
 SHARE = 0.005
 
 
@@ -19,7 +20,9 @@ def is_worth_saving(job: Job, trained_s: float) -> bool:
 
 
 class SaveTimes:
-    """When a worker asks for checkpoints. ``is_regular``: False if the user wants them after some steps, or never."""
+    """Times a worker's requests for checkpoints. ``is_regular``: True if checkpoints are saved at time intervals; False
+    if they are saved every N steps, or never.
+    """
 
     def __init__(self, job: Job) -> None:
         self._job, self.is_chosen = job, job.saves_by_itself
@@ -33,7 +36,7 @@ class SaveTimes:
 
     @property
     def is_due(self) -> bool:
-        """True if it is time for a checkpoint. The time begins with the first call."""
+        """True if it is time for a checkpoint. The first call starts the timer."""
         if self._every_s is None:
             return False
         now_s = time.monotonic()

@@ -1,4 +1,4 @@
-"""Describes the part of a checkpoint that row servers hold: the rows of embeddings (``embeddings/servers/``)."""
+"""Describes the part of a checkpoint that comes from the embedding servers (``embeddings/servers/``)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from paceline.protocol.messages import Number
 
 
 class SavedRows(msgspec.Struct, frozen=True):
-    """A checkpoint's ``rows.json``. ``tables``: the names of their parameters. ``size_bytes``: of all rows."""
+    """The content of a checkpoint's ``rows.json``, which describes the embedding tables held by servers. ``tables``:
+    the tables' parameter names. ``size_bytes``: the total size of their rows.
+    """
 
     tables: list[str] = []
     servers: Annotated[int, msgspec.Meta(ge=1)] = 1
@@ -23,7 +25,7 @@ class SavedRows(msgspec.Struct, frozen=True):
 
     @staticmethod
     def of(documents: Mapping[str, Any]) -> SavedRows:
-        """Raises ConfigError."""
+        """Reads ``rows.json`` from a checkpoint's decoded JSON files. Raises ConfigError if it is invalid."""
         try:
             return msgspec.convert(documents.get(ROWS, {}), SavedRows)
         except msgspec.ValidationError as error:
@@ -31,14 +33,15 @@ class SavedRows(msgspec.Struct, frozen=True):
 
 
 class RowHolder(Protocol):
-    """The launcher's connection to the row servers."""
+    """The launcher's connection to the servers that hold embedding rows."""
 
     def serve(self, told: bytes) -> None:
-        """Handles ``messages.RowServers``. Does not block."""
+        """Handles a worker's message about the embedding servers (``messages.RowServers``). Does not block."""
 
     def files(self, checkpoint: int, saved: SavedRows) -> AbstractContextManager[Mapping[str, StreamedFile]]:
-        """Returns the checkpoint's files of rows by their names. These come from the servers while they are read, as
-        they were when the checkpoint was made. Raises HostError."""
+        """Provides the checkpoint's files of embedding rows, by name. Reading a file streams the rows from the servers,
+        with the values that they had when the checkpoint was taken. Raises HostError.
+        """
 
     def close(self) -> None:
-        """Ends the servers."""
+        """Stops the embedding servers."""

@@ -27,7 +27,9 @@ def read_scalings(path: Path) -> Scalings:
 
 
 def first_scalings(begin_with: str | None, resumed: Mapping[str, Any] | None) -> Scalings:
-    """Returns the feature scaling saved with a run's first weights: in a file or a ``resumed`` checkpoint."""
+    """Returns the feature scaling saved with a run's initial weights: in the ``resumed`` checkpoint, or else in the
+    file ``begin_with``.
+    """
     if resumed is not None:
         own = [document for name, document in resumed.items() if name.startswith("worker-")]
         return own[0].get("scalings", {}) if own else {}

@@ -35,17 +35,17 @@ class _Gathered:
 
     @property
     def has_script_state(self) -> bool:
-        """False if all workers that had the script's schedules and buffers have died before they sent them."""
+        """True if some worker has contributed up-to-date schedulers and buffers to this checkpoint."""
         own = [text for name, text in self.documents.items() if name.startswith("worker-")]
         return any(not msgspec.json.decode(text).get("is_behind") for text in own)
 
 
 class Saver:
-    """Writes checkpoints in a background thread. ``tell`` reports to the user whether a checkpoint was saved; only
-    ``turn`` and ``close`` call it.
+    """Writes checkpoints in a background thread.
 
-    ``first``: empty if the user has asked for checkpoints. Otherwise they are automatic: ``first`` is reported when the
-    first one is saved, and nothing for later ones; only the first of several failures in a row is reported.
+    ``tell``: reports to the user whether a checkpoint was saved; called only from ``turn`` and ``close``. ``first``:
+    the message for the first automatic checkpoint, or "" if the user has asked for checkpoints. Later automatic
+    checkpoints are not reported, and of several failures in a row only the first is.
     """
 
     def __init__(self, checkpoints: Checkpoints, workers: int, tell: TellUser, first: str = "") -> None:
@@ -57,7 +57,7 @@ class Saver:
         self._written = 0
         self._next: _Gathered | None = None
         self._thread: threading.Thread | None = None
-        self.rows: RowHolder | None = None  # set if the run has row servers
+        self.rows: RowHolder | None = None  # connection to the embedding servers, if the run has any
         self._said: list[tuple[str, str]] = []
 
     def add_part(self, rank: int, part: messages.CheckpointPart, fd: int) -> None:

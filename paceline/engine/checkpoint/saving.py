@@ -1,9 +1,10 @@
 """Saves a worker's part of a checkpoint between two steps.
 
-This happens at a *border*: before the loader returns a batch, or while the worker waits at the end of an epoch. There
-the script has finished the last step, schedulers included, and has drawn no random number for the next one. Every
-worker saves its own state; one worker also saves the shared parameters. In synchronous steps, that is the first worker
-with a gradient, since the next step waits for it. With a log, it is the worker whose gradient made the checkpoint due.
+This happens before the loader returns a batch, or while the worker waits at the end of an epoch. At these points the
+script has finished the last step, schedulers included, and has drawn no random number for the next one. Every worker
+saves its own state; one worker also saves the shared parameters. In synchronous steps, that is the first worker with a
+gradient, since the next step waits for it. In asynchronous modes, it is the worker whose gradient made the checkpoint
+due.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from paceline.params.packing import Tensors
 from paceline.protocol import messages
 from paceline.protocol.log import Entry
 
-# Training does not wait for rows, but is slower while they are written. This asks for 100 s between checkpoints per GB.
+# Converts the size of the embedding rows into a cost in training time, since writing them slows training down. This
+# value results in 100 s between automatic checkpoints per GB of rows.
 _ROW_BYTES_A_SECOND = 2e9
 
 
@@ -43,12 +45,13 @@ class Saving:
     ) -> None:
         self._context, self._board, self._exchanges = context, context.board, exchanges
         self._every, self._times = context.job.checkpoint_steps, SaveTimes(context.job)
-        self._has_warned = False  # True if the user knows that automatic checkpoints cannot be saved
+        self._has_warned = False  # True once the user was warned that automatic checkpoints cannot be saved
         self._due = self._step = self._saved = 0
         self._shares = False
         self.keeper = keeper
-        self.followed: Mapping[int, int] = {}  # see ``RowSeat``
-        self._rows_s = 0.0  # what the rows of the last checkpoint count as, in time that training waits
+        # Index of each optimizer with embeddings on servers -> the last step that was reported for these servers.
+        self.followed: Mapping[int, int] = {}
+        self._rows_s = 0.0  # estimated training time lost to writing the last checkpoint's embedding rows
         self._position, self._own_state = position, own_state
 
     @property
@@ -144,7 +147,9 @@ class Saving:
         self._in_turn(list(zip(self._exchanges, entries, strict=True)), send)
 
     def _keep_rows(self, number: int, entries: Sequence[Entry | None]) -> dict[str, Any]:
-        """Makes row servers take snapshots, which the launcher fetches. Returns the checkpoint's document of them."""
+        """Makes the embedding servers snapshot their rows, which the launcher fetches later. Returns the checkpoint's
+        JSON document that describes the snapshot.
+        """
         if not self.followed or self.keeper.rows is None:
             return {}
         recent = {i: recent_steps(self._exchanges[i], since, entries[i]) for i, since in self.followed.items()}

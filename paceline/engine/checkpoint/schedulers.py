@@ -22,14 +22,15 @@ from paceline.params.packing import Tensors, pack, unpack
 
 
 class HasOptimizer(Protocol):
-    """The part of an ``Exchange`` that this module needs."""
+    """Any object with an ``optimizer``, such as the gradient synchronizer of a wrapped optimizer."""
 
     @property
     def optimizer(self) -> optim.Optimizer: ...
 
 
 _numbers = count()
-_created: WeakValueDictionary[int, LRScheduler] = WeakValueDictionary()  # in the order of their creation
+# All live schedulers, in the order of their creation.
+_created: WeakValueDictionary[int, LRScheduler] = WeakValueDictionary()
 
 
 def _create(its_class: type[LRScheduler], *_: Any, **__: Any) -> LRScheduler:
@@ -42,8 +43,7 @@ LRScheduler.__new__ = _create  # type: ignore[method-assign, assignment]
 
 
 def find_earlier() -> None:
-    """Notes the schedulers that a script has created before this module was imported, as scripts that torchrun starts
-    may do."""
+    """Registers the schedulers that were created before this module was imported, as can happen under torchrun."""
     known = set(map(id, _created.values()))
     for item in gc.get_objects():
         if issubclass(type(item), LRScheduler) and id(item) not in known:
@@ -79,8 +79,8 @@ def _packed(scheduler: LRScheduler, tensors: Tensors, where: str) -> Any:
 
 
 def load(schedulers: Sequence[LRScheduler], saved: Sequence[tuple[str, Any]], tensors: Tensors) -> None:
-    """Restores what ``state`` has returned. A scheduler whose class has changed keeps the state that it has."""
-    # Compares from the newest one back: schedulers that the script has dropped may still have been in memory.
+    """Restores the schedulers from their ``saved`` states. Skips a scheduler whose class differs from the saved one."""
+    # Match from the newest scheduler backwards: either list may begin with old ones that the script has discarded.
     for scheduler, (name, its_state) in zip(reversed(schedulers), reversed(saved), strict=False):
         if its_state is not None and name == type(scheduler).__qualname__:
             scheduler.load_state_dict(unpack(its_state, tensors))
@@ -90,7 +90,9 @@ _CHANGED = ("lr", "momentum", "betas")  # the settings of an optimizer that torc
 
 
 def outer(schedulers: Sequence[LRScheduler]) -> list[LRScheduler]:
-    """Returns those whose rate depends only on how often they were stepped, without those inside another scheduler."""
+    """Returns the top-level schedulers whose learning rate depends only on their step count. Leaves out those nested in
+    another scheduler, such as ``SequentialLR``.
+    """
     inner = {id(part) for one in schedulers for part in getattr(one, "_schedulers", ())}
     own = [one for one in schedulers if id(one) not in inner]
     return [one for one in own if isinstance(getattr(one, "last_epoch", None), int) and needs_nothing(one)]
@@ -106,7 +108,9 @@ def needs_nothing(scheduler: LRScheduler) -> bool:
 
 
 class Replay:
-    """Sets a scheduler to a number of steps, by stepping it from where it was when this object was created."""
+    """Sets a scheduler to a given step count, by restoring the state that it had when this object was created and
+    stepping it forward.
+    """
 
     def __init__(self, scheduler: LRScheduler) -> None:
         self._scheduler, self._state, self._steps = scheduler, dict(scheduler.state_dict()), scheduler.last_epoch
@@ -114,12 +118,13 @@ class Replay:
         self._rates = [restore({key: group[key] for key in _CHANGED if key in group}) for group in groups]
 
     def to(self, steps: int) -> None:
-        """Does nothing if the scheduler has taken ``steps`` already."""
+        """Rewinds or advances the scheduler to ``steps`` steps, but not to before this object was created."""
         steps = max(steps, self._steps)
         if self._scheduler.last_epoch == steps:
             return
         self._scheduler.load_state_dict(self._state)
         load_settings(self._scheduler.optimizer, self._rates)
-        self._scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]  # else torch warns of the order
+        # Avoids torch's warning that the scheduler steps before the optimizer.
+        self._scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
         for _ in range(steps - self._steps):
             self._scheduler.step()

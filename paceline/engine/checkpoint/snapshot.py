@@ -34,12 +34,15 @@ from paceline.params.packing import unpack as unpack_state
 from paceline.params.table import DTYPES, dtype_name, is_remote, is_window
 from paceline.protocol import messages
 
-Own: TypeAlias = "tuple[dict[str, Any], Tensors, bool]"  # document, tensors, True if this rank has saved them
+# A worker's saved state: (JSON document, tensors, True if it was saved by a worker of the same rank).
+Own: TypeAlias = "tuple[dict[str, Any], Tensors, bool]"
 TensorGroups = Mapping[str, Mapping[str, torch.Tensor]]
 
 
 class SavedTensors(Protocol):
-    """The parameters and state of one wrapped optimizer: in the run's shared memory, or in another host's mirror."""
+    """The parameters and state of one wrapped optimizer: in the run's shared memory, or in another host's copy of
+    it.
+    """
 
     optimizer: optim.Optimizer
     parameters: list[nn.Parameter]
@@ -96,7 +99,7 @@ def pack(groups: TensorGroups, documents: Mapping[str, Any]) -> tuple[bytes, int
 
 
 def unpack(layout: bytes, fd: int) -> tuple[dict[str, Tensors], dict[str, Any]]:
-    """Returns what ``pack`` was given. The tensors are views of the shared memory."""
+    """Returns the tensor groups and documents that ``pack`` has stored. The tensors are views of the shared memory."""
     known, encoded = msgspec.msgpack.decode(layout)
     memory = segment.attach(fd)
     groups: dict[str, Tensors] = {}

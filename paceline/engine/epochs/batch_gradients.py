@@ -1,10 +1,11 @@
-"""Stores the gradient of each batch of a step, with ``--batches-per-step``. ``protocol/batch_claims.py`` decides.
+"""Stores the gradient of each batch of a step in shared memory, with ``--batches-per-step``.
 
-    claim --> the script computes --> store --> another batch: the script computes, store ...
-                                            --> none: the step is sealed, and an ordinary round averages the batches
+A worker claims a batch, computes its gradient and stores it, until all batches of the step have a gradient. The step is
+then *sealed*, and the workers average the stored gradients. ``protocol/batch_claims.py`` decides which worker computes
+which batch.
 
-Buffers, such as batch norm's statistics, belong to the step: each batch begins with the step's, and the step ends with
-the mean of what its batches have made of them.
+Every batch starts from the same model buffers, such as batch norm's statistics. After the step, the buffers are the
+mean of their values after each batch.
 """
 
 from __future__ import annotations
@@ -29,22 +30,24 @@ from paceline.protocol.rounds import Waiting, is_out
 
 
 class BatchGradients:
-    """``exchanges``: the wrapped optimizers, at most one."""
+    """Claims batches of a step for this worker, and stores their gradients in shared memory. ``exchanges``: the wrapped
+    optimizers, at most one.
+    """
 
     def __init__(self, context: Context, exchanges: Sequence[Exchange]) -> None:
         self._context, self._board, self._lock, self._rank = context, context.board, context.lock, context.rank
         self._exchanges, self._job = exchanges, context.job
         assert self._job.batches_per_step is not None
         self.per_step = self._job.batches_per_step
-        self.buffers: list[Buffers] = []  # each has a place for every batch, and then one for the step
+        self.buffers: list[Buffers] = []  # model buffers in shared memory: a copy for each batch, then one for the step
         self._step, self._number = OpenStep(0, 0), 0
         self._is_after_step = False  # False if the script has left or ended a loop since its last step
         self._batch: int | None = None  # the batch that this worker has claimed
         self.own_samples = 0.0  # number of samples in the gradients that this worker has stored in this step
-        self._all_samples = 0.0  # in all gradients of the sealed step
-        self.factor: float | None = None  # by which the script has clipped the gradient of the sealed step
+        self._all_samples = 0.0  # number of samples in all workers' gradients of the completed step
+        self.factor: float | None = None  # factor by which the script has clipped the step's mean gradient
         self._settings = b"", 0  # the last hyper-parameters, encoded, and their hash
-        self.has_repeated = False  # True if the last batch was computed only for the audit
+        self.has_repeated = False  # True if the last batch was recomputed only to check another worker's gradient
         self._told: set[str] = set()
         if (self._job.until_loss is not None or self._job.patience) and not (self._rank or self._board.deaths[0]):
             self._tell(one_hash.stops_by_loss())
@@ -62,7 +65,7 @@ class BatchGradients:
     def open(self, key: int, count: int, *, reads_ahead: bool) -> None:
         """Begins the next step, which has ``count`` batches. ``key``: ID of the epoch."""
         self._number = number = self._exchanges[0].number + 1
-        # If scripts leave an epoch within a step, the next epoch's first step has the same number.
+        # The ID includes the epoch: if scripts leave an epoch within a step, the next epoch reuses the step's number.
         stamp = number << 20 | (number_of(key) & 0xFFF) << 8 | loader_of(key) & 0xFF
         share = self._job.audit
         audited = audit.audited_batch(self._job.seed, number, count, share) if share else None
@@ -70,8 +73,9 @@ class BatchGradients:
         self.own_samples, self.factor, self._exchanges[0].was_finite = 0.0, None, True
 
     def await_others(self) -> None:
-        """Blocks until all members have come to this step. Their scripts then have the state from before the step, and
-        keep it until this worker has taken part."""
+        """Blocks until all active workers have reached this step. Their scripts then have the state from before the
+        step, and keep it until this worker has taken part.
+        """
         with self._lock:
             self._claims.claim(self._step, self._rank, None)
         self._board.ring(self._rank)
@@ -83,7 +87,7 @@ class BatchGradients:
         self._board.wait(ask)
 
     def claim(self) -> Turn:
-        """Returns this worker's first turn in the step. Does not wait."""
+        """Claims this worker's first batch of the step, if one is free, and returns what to compute. Does not wait."""
         with self._lock:
             members = self._members()
             if self.buffers and not self._is_after_step:
@@ -95,7 +99,9 @@ class BatchGradients:
         return turn
 
     def _compare_buffers(self, members: Sequence[int]) -> None:
-        """Warns if another worker has begun this step with other buffers. A new worker arrives without writing any."""
+        """Warns if another worker has begun this step with different model buffers. Workers that were restarted are no
+        evidence of that, since they reach the step before they publish buffers.
+        """
         others = [w for w in members if w != self._rank and self._claims.has_arrived(self._step, w)]
         is_written = any(not self._board.deaths[worker] for worker in others)
         if is_written and not all(buffers.equal(self._number - 1, self.per_step) for buffers in self.buffers):
@@ -107,17 +113,21 @@ class BatchGradients:
         return self._claims.turn(self._step, self._rank, members, self._batch)
 
     def withdraw(self) -> None:
-        """Leaves this worker's batch to others. Call it when the script does not train on the batch."""
+        """Releases the batch that this worker has claimed. Call it when the script does not train on the batch."""
         if self._exchanges:
             self._batch, self._is_after_step = None, False
             self._claims.withdraw(self._rank)
-            self._board.ring(self._board.common)  # without the lock: a garbage collection under it may close a loop
+            # Wake the other workers without taking the lock: the garbage collector may call this method while this
+            # process holds the lock.
+            self._board.ring(self._board.common)
 
     # --- gradients ---
 
     def store(self, samples: int, *, void: bool) -> Turn | None:
-        """Stores the script's gradient, of this many ``samples``. Returns this worker's next turn, or None when the
-        step is sealed. Blocks until either is known. ``void``: the gradient must not be applied."""
+        """Stores the gradient that the script has computed from ``samples`` samples. Blocks until this worker has
+        another batch to compute, and returns it; or until all batches of the step have a gradient, and returns None.
+        ``void``: True if the gradient must not be applied.
+        """
         self._exchanges[0].replica.check_unchanged()
         self.has_repeated = self._batch == self._step.audited and bool(self._claims.votes(self._step))
         if self._batch is not None:
@@ -156,8 +166,9 @@ class BatchGradients:
             self._board.ring(self._board.common)
 
     def _hash_settings(self, exchange: Exchange) -> int:
-        """Returns a hash of the hyper-parameters. Leaves out those that a proxy lacks: the script has added them
-        after ``run.wrap``, as schedulers do with ``initial_lr``."""
+        """Returns a hash of the hyper-parameters. Leaves out keys that the script has added after ``run.wrap``, as
+        schedulers add ``initial_lr``, because the process that represents a remote worker does not have them.
+        """
         exchange.replica.write_settings(exchange.optimizer)
         written = exchange.replica.slot.settings
         if written != self._settings[0]:
@@ -179,11 +190,11 @@ class BatchGradients:
 
     def _ask(self) -> int | Waiting | None:
         answer = self._claims.next_batch(self._step, self._rank, self._members())
-        # A vote, or a worker that joins, can move the awaited batch to this worker. So any worker must wake it.
+        # Any worker must be able to wake this one: an audit result or a joining worker can reassign a batch to it.
         return Waiting(self._board.common, answer.reason) if isinstance(answer, Waiting) else answer
 
     def _seal(self) -> None:
-        """Call it under the run's lock."""
+        """Closes the step to further gradients, and averages the model buffers. Call it under the run's lock."""
         step, claims, number = self._step, self._claims, self._number
         if claims.is_sealed(step):
             return
@@ -194,14 +205,14 @@ class BatchGradients:
         if not claims.have_one_setting(step):
             self.tell_once("settings", one_hash.settings_differ(number))
         counted = [batch for batch in range(step.count) if slots[batch].weight(number) > 0]
-        self._take_buffers(number - 1)  # they stay if no batch counts
+        self._take_buffers(number - 1)  # restores the buffers from before the step, in case no batch is valid
         for buffers in self.buffers:
             buffers.average(number, counted)
             buffers.publish_buffers(number, 1.0, self.per_step)
         claims.seal(step)
 
     def end_batches(self) -> float:
-        """Called after the step. Returns its number of samples."""
+        """Returns the number of samples in all batches of the step. Called after the optimizer step."""
         if self._exchanges[0].replica.slot.has_edits(self._number) and self._rank == 0:
             self.tell_once("edits", one_hash.edits_parameters())
         return self._all_samples
@@ -230,7 +241,7 @@ class BatchGradients:
 
 
 def _digest(exchange: Exchange) -> int:
-    """Returns a hash of the script's gradient; the same for all that have NaN or infinite values."""
+    """Returns a hash of the script's gradient, or 0 if the gradient has NaN or infinite values."""
     if not exchange.pushing.measure():
         return 0
     found = blake2b(digest_size=8)

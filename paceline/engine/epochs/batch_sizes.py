@@ -25,8 +25,11 @@ def have_batch_norm(models: Sequence[nn.Module]) -> bool:
 
 
 class Sizes:
-    """Implements ``data.part.BatchSizes``. ``trains(loader)``: True if its current epoch is for training.
-    ``may_differ(loader)``: True if its batches may be unequal now. ``size_of(loader)``: its batch size."""
+    """Chooses each worker's batch size by its speed (implements ``data.part.BatchSizes``).
+
+    ``trains(loader)``: True if the loader's current epoch is for training. ``may_differ(loader)``: True if workers may
+    get batches of unequal size now. ``size_of(loader)``: the loader's batch size.
+    """
 
     def __init__(
         self,
@@ -40,10 +43,10 @@ class Sizes:
         self._windows = Windows(context.board.windows, context.board.workers)
         self._meter = Meter()
         self._trains, self._may_differ, self._size_of = trains, may_differ, size_of
-        self._loaders: set[int] = set()  # loaders that can have unequal batches, or whose user was told why not
+        self._loaders: set[int] = set()  # loaders that are balanced, or for which a warning said why they are not
         self._place = (0, 0)  # ID of the epoch, and number of batches read, at the last step
-        self._computed_s = 0.0  # value of ``Progress.computed_s`` at the last step
-        self._batches: int | None = None  # number of batches for each step; 0 if that varies
+        self._computed_s = 0.0  # total computing time up to the last step, in seconds
+        self._batches: int | None = None  # batches that the script reads per optimizer step; 0 if that varies
 
     def window_sizes(self, loader: int, epoch: int, deal: int) -> SizesOf | None:
         dealt = self._board.shares.dealt(loader, epoch)
@@ -70,8 +73,9 @@ class Sizes:
         return self._windows.cuts(key_of(loader, epoch, deal))
 
     def measure_step(self, place: tuple[int, int], computed_s: float, samples: int) -> None:
-        """Called after each step. ``place``: as in ``Push``. ``computed_s``: computing time since the start.
-        ``samples``: of this worker in this step."""
+        """Measures this worker's speed after each step. ``place``: (ID of the epoch, number of batches read).
+        ``computed_s``: total computing time so far. ``samples``: number of this worker's samples in the step.
+        """
         (key, read), (key_before, read_before) = place, self._place
         took_s, self._place, self._computed_s = computed_s - self._computed_s, place, computed_s
         if key and loader_of(key) not in self._loaders:
@@ -95,7 +99,7 @@ class Sizes:
             with self._lock:
                 self._windows.measured(self._rank, cost, batches)
 
-    # --- what the user is told ---
+    # --- messages to the user ---
 
     def warn_of_batch_norm(self) -> None:
         self._tell(

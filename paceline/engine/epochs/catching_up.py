@@ -34,9 +34,9 @@ class CatchingUp:
         elif not self.joined:
             passes = {loader: self._board.passes(loader)[self._rank] for loader in range(COLLECTIVES)}
             self._behind = {loader: count for loader, count in passes.items() if count}
-        self.last_begun = 0  # ID of the epoch in which the process before this one got its last batch; 0: unknown
+        self.last_begun = 0  # ID of the epoch in which the replaced process got its last batch; 0 if unknown
         self.has_ghost = False  # True while the script computes on a dummy batch, for lack of a real one in this epoch
-        self.joined_in: int | None = None  # loader of the epoch in which this worker joined the run; None after it
+        self.joined_in: int | None = None  # the loader in whose current epoch this worker joined the run, if any
         self.last: int | None = None  # loader of the epoch that the script has replayed most recently
         # ``_restore`` loads the script's schedulers and hyper-parameters. None once the script has got a real batch.
         self._restore: Callable[[], None] | None = None
@@ -68,7 +68,7 @@ class CatchingUp:
 
     @property
     def had_stepped_in_next(self) -> bool:
-        """True if the process before this one had taken a step in the epoch that follows the finished ones."""
+        """True if the dead process that this worker replaces had taken a step in the first unfinished epoch."""
         key, done = self._board.places[2 * self._rank], self._board.places[2 * self._rank + 1]
         return done > 0 and self._is_next(key)
 
@@ -102,7 +102,9 @@ class CatchingUp:
         return bool(self._board.trained[loader]) or self._was_trained(loader)
 
     def least_passes(self, workers: Sequence[int], loader: int) -> int:
-        """Returns the lowest epoch count of ``workers``, or the highest count of all if ``workers`` is empty."""
+        """Returns the fewest epochs over ``loader`` that any of ``workers`` has finished. If ``workers`` is empty,
+        returns the most that any worker has finished.
+        """
         passes = self._board.passes(loader)
         return min(passes[worker] for worker in workers) if workers else max(passes)
 
@@ -129,8 +131,9 @@ class CatchingUp:
         self._ghosts[loader] = (_TRAINED if trained else _EVALUATED) if counts and (not trained or is_training) else 0
 
     def end_replay(self, loader: int) -> tuple[bool, bool]:
-        """Called at the end of each pass over a loader. Returns two flags: the script has only replayed a finished
-        pass; that was a training epoch."""
+        """Ends a pass over a loader. Returns two flags: whether the pass was only a replay with a dummy batch, and
+        whether it replayed a finished training epoch.
+        """
         counts = self._ghosts.pop(loader, None)
         if counts:
             self._behind[loader] -= 1
@@ -151,13 +154,15 @@ class CatchingUp:
 
     def needs_ghost(self, *, is_first: bool, may_be_empty: bool) -> bool:
         """Returns True if the script must get a dummy batch, because it would get no batch in this epoch. ``is_first``:
-        it has got none so far. ``may_be_empty``: other workers may have read all batches."""
+        True if the script has had no batch in this epoch yet. ``may_be_empty``: True if other workers may have read all
+        batches.
+        """
         self.has_ghost = is_first and (may_be_empty or self._restore is not None)
         return self.has_ghost
 
     def undo_ghost(self) -> None:
         """Undoes a dummy batch's effects on schedulers and hyper-parameters. ``ScriptLoops`` drops its gradients."""
-        self.restore_once()  # usually done before the first batch, but the script may have got none
+        self.restore_once()  # usually done before the first batch, but this epoch may have had no batch
         if self.has_ghost and self._restore is not None:
             self._restore()
         self.has_ghost, self.joined_in = False, None
@@ -178,7 +183,7 @@ class CatchingUp:
             self._is_restored = True
 
     def begin_batch(self) -> None:
-        """Drops ``restore``: the script now gets a batch to train on, not a dummy batch."""
+        """Forgets the callback that restores schedulers after a dummy batch: the script now gets a real batch."""
         self._restore = None
 
 

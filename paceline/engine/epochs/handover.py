@@ -36,7 +36,7 @@ class Handover:
         self._board.asks[self._rank] = self._board.answers[self._rank] + 1
 
     def forgo(self) -> None:
-        """Withdraws the announcement that ``announce_request`` made."""
+        """Withdraws this worker's announcement that it will ask for another script's state."""
         self._board.asks[self._rank] = self._board.answers[self._rank]
 
     def request_state(self) -> snapshot.Own | None:
@@ -57,7 +57,7 @@ class Handover:
         try:
             with board.waiting():
                 message, descriptors = self._context.channel.receive()
-                # Skip the answers to a dead worker with this rank.
+                # Skip answers that were meant for a dead worker with the same rank.
                 while isinstance(message, messages.Kept) and message.number != board.asks[rank]:
                     message, descriptors = self._context.channel.receive()
         except Closed:
@@ -81,8 +81,10 @@ class Handover:
 
     def answer(self, own: snapshot.Own | None = None, *, is_behind: bool = False) -> None:
         """Sends this script's state to joining workers that have asked for it, between two steps or during a wait.
-        ``own``: sent instead of the script's current state, if the script has still to load ``own`` itself.
-        ``is_behind``: tells them that it may be the state of an earlier step."""
+
+        ``own``: a state that this script has still to load; it is sent instead of the current state. ``is_behind``:
+        True to tell the receivers that the state may be from an earlier step.
+        """
         board, lock = self._board, self._context.lock
         if not asking(board) or self._rank in asking(board):
             return

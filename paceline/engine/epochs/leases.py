@@ -58,7 +58,7 @@ class Leases:
         return drawn
 
     def draw_ahead(self) -> None:
-        """Does nothing: ``draw`` never begins a batch here."""
+        """Does nothing: a local worker needs no preparation for its next batch reservation."""
 
     def begin_lease(self) -> bool:
         with self._lock:
@@ -96,15 +96,20 @@ class Leases:
             return self.ledger.is_new
 
     def refill(self, epoch: int, first: int, before: Sequence[int], committed: int = 0) -> None:
-        """Restores a checkpoint's unfinished epoch, unless another worker has done so. See ``Ledger.left``."""
+        """Restores which batches of a checkpoint's unfinished epoch are left, unless another worker has done so. The
+        arguments are what ``Ledger.left`` returned when the checkpoint was saved.
+        """
         with self._changing() as ledger:
             if epoch >= 0 and ledger.is_new:
                 ledger.refill(epoch, first, before, committed)
 
     def release_leases(self, *, trained: bool, is_over: bool = False) -> None:
-        """Ends this worker's epoch, and lets other workers take its unread batches. If this worker has not ``trained``,
-        or training ``is_over``, also gives back batches that were read but not trained on. Raises ConfigError if more
-        than RING were read without training."""
+        """Ends this worker's epoch, and lets other workers take its unread batches.
+
+        If this worker has not ``trained``, or training ``is_over``, also gives back batches that were read but not
+        trained on. Raises ConfigError if the script read more batches without training than can be given back
+        (``RING``).
+        """
         if not trained and self._begun > RING:
             raise ConfigError(
                 f"the script read {self._begun} batches of a wrapped data loader without an optimizer step; at most "

@@ -40,7 +40,8 @@ class Membership:
         self._record = parts.own_record
         self._handover = Handover(context, parts.exchanges, parts.saving.keeper)
         self._handled_alarms = 0
-        # With ``--batches-per-step``: True until ``enter_step`` has given a new worker's script the run's state.
+        # With ``--batches-per-step``: True until a restarted worker has copied the other workers' script state
+        # (schedulers, hyper-parameters) before its first step.
         self.is_new_to_steps = bool(context.job.batches_per_step and context.board.deaths[context.rank])
         self._is_asked = False  # True if joining workers may be waiting for this script's state
         self._own: Own | None = None  # script state from another worker or a checkpoint, to load with the next batch
@@ -51,7 +52,7 @@ class Membership:
         board, joined = self._board, self._catching_up.joined
         for exchange in self._exchanges if joined else ():
             exchange.serve()
-        in_run = joined or self._catching_up.resumed is not None  # in a resumed run, all take part from the start
+        in_run = joined or self._catching_up.resumed is not None  # a resumed worker needs no joining to take part
         if in_run:
             self._is_asked = True
             self.answer()
@@ -83,8 +84,9 @@ class Membership:
             self.answer()
 
     def answer(self) -> None:
-        """Sends this script's schedulers and hyper-parameters to joining workers, once they are up to date, or else
-        those that the script has still to load."""
+        """Sends this script's schedulers and hyper-parameters to joining workers that have asked for them. If the
+        script has still to load them, sends the values that it will load. If neither is ready, sends nothing yet.
+        """
         if not self._is_asked:
             return
         resumed, own = self._catching_up.resumed, self._own if self._catching_up.is_to_restore else None
@@ -164,7 +166,7 @@ class Membership:
         if catching_up.count_behind(begins):
             return False
         others = catching_up.others
-        if not others:  # all other scripts have ended, so there is nothing to join
+        if not others:  # all other workers have left the run, so there is nothing to join
             self._ending.depart()
             return False
         for loader in range(loaders):
@@ -205,7 +207,7 @@ class Membership:
             def take() -> None:
                 # Only a worker's own random state is restored: two workers must not draw the same random numbers.
                 self._saving.keeper.load(document, tensors, self._exchanges, random=is_its_own)
-                if is_its_own and "record" in document:  # checkpoints of version 0.1.0 have none
+                if is_its_own and "record" in document:  # checkpoints of version 0.1.0 have no "record" entry
                     self._record.resume(document["record"])
                 for loader, samples in document["pass_samples"].items() if is_its_own else ():
                     if int(loader) in progress.samples_before:
@@ -219,11 +221,13 @@ class Membership:
         progress.start_clock()
 
     def enter_step(self, gradients: BatchGradients, place: tuple[int, int]) -> None:
-        """With ``--batches-per-step``, gives a new worker's script the very state that the others have before its
-        first step. What it has copied when it joined may be a step or an epoch older. ``place``: of the step."""
+        """With ``--batches-per-step``, copies the other workers' current script state to a restarted worker before its
+        first step. The state that it copied when it joined may be a step or an epoch older. ``place``: the step's
+        position in the data, as (ID of the epoch, count within the epoch).
+        """
         if not self.is_new_to_steps:
             return
-        while True:  # again if a worker has answered that has joined meanwhile, and lacks that state itself
+        while True:  # repeats if the answer came from another new worker, whose own state is out of date
             with self._lock:
                 self._handover.announce_request()
             gradients.await_others()
@@ -238,7 +242,9 @@ class Membership:
         self.answer()
 
     def _of_checkpoint(self) -> Own | None:
-        """Returns a script's state from the checkpoint that the run has resumed, if it has taken no step since."""
+        """Returns the script state saved in the checkpoint from which the run was resumed. Returns None if there is no
+        such checkpoint, or the run has taken a step since.
+        """
         path = self._context.resume
         if path is None or self._board.checkpoint:
             return None

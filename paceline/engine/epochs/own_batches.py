@@ -33,25 +33,26 @@ class Batches:
         self._saving, self._parking, self._membership = parts.saving, parking, membership
         self._record, self._settling, self._gradients = parts.own_record, parts.settling, parts.batch_gradients
         self._marks = 0  # a number that changes whenever a backward pass adds to a gradient, as last reported
-        self._held: dict[int, int] = {}  # loader -> number of batches read that the next step does not use
+        self._held: dict[int, int] = {}  # loader -> number of batches read ahead, which the next step does not use
         self.sizes: list[int] = []  # batch size of each loader, 0 if unknown
         # ``dealt_anew``: loaders whose unfinished epoch is divided again, after a resume with another batch size.
         self.dealt_anew: dict[int, TrainedBatches] = {}
         self._deals = Deals(context, parts.leases)
         self._own = OwnPasses()
         self._latest = self._own.latest
-        # True if the last call of ``more`` or ``end_loop`` has waited for other workers, and copied newer parameters.
+        # True if this worker waited for the others, and copied newer parameters, when it last ran out of batches or
+        # ended a loop.
         self.has_waited = False
         self.in_progress: set[int] = set()  # loaders that the script is iterating over
         self._together: set[int] = set()  # loaders that the script has read while it also trained on another one
         self._leasing: set[int] = set()  # loaders whose batches workers reserve one by one in the current epoch
-        self._in_steps: int | None = None  # the loader that gives the steps their batches (``--batches-per-step``)
+        self._in_steps: int | None = None  # with ``--batches-per-step``: the loader whose batches make up the steps
         # ``_places``: loader -> (ID of its current epoch, how many of this worker's batches were read).
         self._places: dict[int, tuple[int, int]] = {}
         self._reading: int | None = None  # number of the loader whose batches the script trains on
         self._stepped_from: int | None = None  # the loader that the last step trained on
         self._verdicts: dict[int, bool] = {}  # loader -> True if a gradient computed from its batches was applied
-        self.balance: Sizes | None = None  # only with ``--balance``
+        self.balance: Sizes | None = None  # chooses batch sizes by speed; None without ``--balance``
         if context.job.balance and context.job.workers > 1:
             self.balance = Sizes(
                 context,
@@ -77,7 +78,9 @@ class Batches:
         return self._number(loader) if own is None or not self._latest[loader].trains else own
 
     def _number(self, loader: int) -> int:
-        """Returns how many epochs over the loader this worker has finished. Only epochs with a barrier count."""
+        """Returns how many epochs over the loader this worker has finished. Counts only epochs at whose end all workers
+        wait for each other.
+        """
         return self._board.passes(loader)[self._rank]
 
     def leases(self, loader: int) -> Leases | None:
@@ -92,8 +95,9 @@ class Batches:
         return True
 
     def _open_steps(self, loader: int) -> int | None:
-        """Lets this loader give the steps their batches, if the script may train on it. Then returns how many steps the
-        run has taken in this epoch, else None."""
+        """With ``--batches-per-step``, makes ``loader`` the source of the steps' batches, and returns how many steps
+        the run has taken in this epoch. Returns None if this loop over the loader is not the training loop.
+        """
         outer = self._in_steps
         is_within = outer in self.in_progress - {loader} and self._progress.own_steps > self._latest[outer].steps
         if is_within or not (self._exchanges and self._latest[loader].trains) or self._own.number(loader) is not None:
@@ -110,7 +114,7 @@ class Batches:
             self._gradients.withdraw()
 
     def claim(self, count: int, reads_ahead: bool) -> Turn:
-        """As ``Seat.claim_batch``."""
+        """With ``--batches-per-step``, begins a step of ``count`` batches, and claims this worker's first batch."""
         if self._gradients is None or self._in_steps is None or not 0 < count <= self._gradients.per_step:
             raise ConfigError(f"worker {self._rank} asked for one of {count} batches, which no step has now")
         place = self._places[self._in_steps]
@@ -130,8 +134,9 @@ class Batches:
         return self._deals.current_deal(loader)
 
     def _may_differ(self, loader: int) -> bool:
-        """True if workers may get batches of unequal size: in an epoch of training over only this loader. If the script
-        might train on another one at the same time, its first step must show that it does not."""
+        """True if workers may get batches of unequal size, which requires that the script trains on this loader alone.
+        If a second loader may be for training too, returns False until the epoch's first step shows that it is not.
+        """
         begun = self._latest[loader]
         others = [index for index in range(self.count) if index != loader]
         if any(index in self._latest and self._own.is_beside(index, begun) for index in others):
@@ -218,13 +223,15 @@ class Batches:
         return more
 
     def _begin_next_deal(self, loader: int) -> bool:
-        """Begins this worker's shard after batches were divided again. False if training or the epoch is over."""
+        """Begins this worker's new shard after a dead worker's batches were divided among the others. Returns False if
+        training or the epoch is over.
+        """
         if self._ending.others or not self._deals.go_on(loader):
             return False
         self._places[loader] = (key_of(loader, self._number(loader), self._deals.number(loader) or 0), 0)
         return True
 
-    # --- which batches count ---
+    # --- which batches count as trained on ---
 
     @property
     def may_drop(self) -> bool:
@@ -243,10 +250,10 @@ class Batches:
                     leases.commit()
 
     def tell_trained(self) -> None:
-        """Publishes after a local step, which sends no gradient, that the loader is used for training."""
+        """Publishes that the loader is used for training. Needed after a local-SGD step, which sends no gradient."""
         loader, board = self._stepped_from, self._board
         if loader is not None and not board.trained[loader]:
-            # Under this lock, other workers decide by ``trained`` and ``evaluated`` whether they wait.
+            # Take the lock: other workers read these two flags under it, to decide whether they wait for this worker.
             with self._context.lock:
                 if not board.evaluated[loader]:
                     board.trained[loader] = 1
@@ -268,8 +275,9 @@ class Batches:
     # --- checkpoints ---
 
     def own(self) -> dict[str, Any]:
-        """Returns this worker's losses since the stop rules last checked the loss, its samples in each epoch, and what
-        its script has counted."""
+        """Returns this worker's progress for a checkpoint: its losses since the stop rules last checked the loss, its
+        number of samples in each loader's current epoch, and its script's counters.
+        """
         inside = {
             str(loader): self._progress.samples - before
             for loader, before in self._progress.samples_before.items()

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 MOST_EMPTY = 1000  # after this many epochs in a row without a batch, a worker raises an error
-_FIRST = 1 << 31  # lowest number of an epoch that a worker counts alone, without the other workers
+_FIRST = 1 << 31  # epochs that a worker counts without the other workers are numbered from this value
 
 
 @dataclass
@@ -21,7 +21,7 @@ class BegunPass:
     trains: bool  # True if the model was in training mode when the pass began
     begun: int  # number of batches, of all loaders, that the script had read before this pass
     steps: int  # number of this worker's optimizer steps before the pass
-    marks: int  # changes whenever a backward pass adds to a gradient; here, its value when this pass began
+    marks: int  # version counter of the gradients when this pass began; every backward pass changes it
     trained_on: int | None  # number of the loader that the script trained on before this pass
     last: int = 0  # number of batches, of all loaders, that the script had read up to this pass's latest batch
     has_batch: bool = False
@@ -34,10 +34,10 @@ class OwnPasses:
     all workers shuffle alike and read different shards."""
 
     def __init__(self) -> None:
-        self.latest: dict[int, BegunPass] = {}  # loader -> the script's latest pass over it
+        self.latest: dict[int, BegunPass] = {}  # loader -> the script's latest iteration over it
         self.beside: set[int] = set()  # short loaders that the script restarts while it iterates over a longer loader
         self.empty: dict[int, int] = {}  # loader -> number of training epochs in a row without a batch
-        self._counts: dict[int, int] = {}  # loader -> number of epochs finished by this worker since the last barrier
+        self._counts: dict[int, int] = {}  # loader -> epochs that this worker has finished alone since the last barrier
         self._met = 0  # how many epochs the run had finished at the last barrier
 
     def number(self, loader: int) -> int | None:
@@ -54,8 +54,10 @@ class OwnPasses:
         self.beside.discard(loader)
 
     def find_beside(self, loader: int, in_progress: Collection[int]) -> int | None:
-        """Adds a loader to ``beside`` if the script restarts it while it iterates over a longer one, and returns the
-        added loader. Of two equally long loaders, the one that was wrapped first counts as longer."""
+        """Detects a short loader that the script restarts while it iterates over a longer one. Adds it to
+        ``self.beside`` and returns its number; returns None if there is no new one. Of two equally long loaders, the
+        one that was wrapped first counts as longer.
+        """
         one = self.latest[loader]
         for index in in_progress:
             other = self.latest[index]
@@ -67,7 +69,7 @@ class OwnPasses:
         return None
 
     def is_beside(self, loader: int, one: BegunPass) -> bool:
-        """True if the script has read the loader for training since the pass ``one``, over another loader, began."""
+        """True if the script has read ``loader`` for training since it began ``one``, a pass over another loader."""
         other = self.latest[loader]
         return other.trains and other.last > one.begun
 

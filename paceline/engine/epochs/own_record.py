@@ -1,8 +1,8 @@
-"""Notes before each training batch how far a worker's script has counted, for the process that replaces the worker.
+"""Records a script's counters before each training batch, so that a replacement of the worker can restore them.
 
-A replacement repeats each finished epoch with one batch, so what the script counts with every batch is too low. The
-note has the steps of its learning-rate schedules and the numbers of ``run.keep(step=0)``, which are restored. It also
-has the numbers that the script carries without ``run.keep``: if they differ then, the user is told how to keep them.
+A replacement replays each finished epoch with one batch, so everything that the script counts per batch is too low. The
+step counts of learning-rate schedulers and the numbers given to ``run.keep`` are restored from the record. The record
+also has the script's other numeric variables: if they differ after a restart, a warning says how to keep them.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ _WHY = "it repeats each finished epoch with one batch, and paceline does not kee
 
 class Record(msgspec.Struct, array_like=True):
     passes: int = -1  # number of epochs that the run had finished
-    place: tuple[int, int] = (0, 0)  # (ID of the epoch, number of batches read), with the one that comes now
-    schedules: list[int] = []  # steps that each learning-rate schedule has taken
-    pace: list[int] = []  # steps that each takes after an optimizer step
+    place: tuple[int, int] = (0, 0)  # (ID of the epoch, number of batches read, including the upcoming one)
+    schedules: list[int] = []  # number of steps that each learning-rate scheduler has taken
+    pace: list[int] = []  # for each scheduler, how many steps it takes per optimizer step
     kept: dict[str, Number] = {}
-    # Numbers that the script carries itself: name -> value before the first batch, and now.
+    # The script's numeric variables outside ``run.keep``: name -> (value before the first batch, current value).
     carried: dict[str, tuple[Number, Number]] = {}
 
 
@@ -53,7 +53,7 @@ class OwnRecord:
         keeper: Keeper,
     ) -> None:
         self._context, self._exchanges, self._progress, self._keeper = context, exchanges, progress, keeper
-        self._before: Record | None = None  # of the process before this one, until this one trains
+        self._before: Record | None = None  # the replaced process's last record; None once this process trains
         self._is_restarted = not catching_up.joined and not catching_up.is_added
         if self._is_restarted and catching_up.resumed is None and (written := context.board.records.read(context.rank)):
             self._before = msgspec.msgpack.decode(written, type=Record)
@@ -63,24 +63,27 @@ class OwnRecord:
         self._numbers = ScriptNumbers(self._is_left_out)
         self._replays: list[Replay] | None = None
         self._schedules: list[ref[LRScheduler]] = []
-        self._known: tuple[int, int] | None = None  # for which epoch and number of optimizers ``_schedules`` holds
-        self._pace: list[int] = []  # see ``Record``
-        self._counted = 0, -1, list[int]()  # (own steps, finished epochs, steps of schedules) at the last step
-        self._first: dict[str, Number] = {}  # what the script's own numbers were when it began to iterate
-        self._averages: WeightAverages | None = None  # None unless the script was started again
-        self._found: dict[str, Any] = {}  # averages of the weights that have begun anew, by their names
-        self._looks = 2  # how many more batches are needed to find them
-        # One message is enough if several workers are started again, or one repeatedly.
+        # (finished epochs, number of optimizers) when the script's schedulers were last searched for
+        self._known: tuple[int, int] | None = None
+        self._pace: list[int] = []  # for each scheduler, how many steps it takes per optimizer step
+        # At the last optimizer step: (this worker's steps, finished epochs, step count of each scheduler).
+        self._counted = 0, -1, list[int]()
+        self._first: dict[str, Number] = {}  # values of the script's numeric variables before its first batch
+        self._averages: WeightAverages | None = None  # finds weight averages (EMA); only set after a restart
+        self._found: dict[str, Any] = {}  # name -> weight average (such as an EMA) that the restart has reset
+        self._looks = 2  # number of batches for which the search for reset weight averages continues
+        # Only the lowest restarted rank warns, and only after its first restart: one warning is enough.
         self._tells = sum(context.board.deaths[: context.rank + 1]) <= 1
         self._who = f"the script of worker {context.rank} was started again, and"
 
     def saved(self) -> str:
-        """Returns the record for a checkpoint."""
+        """Returns the script's current counters, encoded as a hex string for a checkpoint."""
         return msgspec.msgpack.encode(self.now()).hex()
 
     def resume(self, saved: str) -> None:
-        """Takes the record from this worker's part of a checkpoint, after what ``run.keep`` has. Numbers that the
-        script has given to ``run.keep`` since continue, too."""
+        """Loads the script's counters from a checkpoint. Call it after the values of ``run.keep`` are loaded. Also
+        restores variables that the user has moved into ``run.keep`` since the checkpoint was saved.
+        """
         self._tells = self._context.rank == 0
         self._who = "the script was started again, and"
         self._before = before = msgspec.msgpack.decode(bytes.fromhex(saved), type=Record)
@@ -88,7 +91,7 @@ class OwnRecord:
         self._keeper.values.load({name: now for name, now in new.items() if name not in before.kept})
 
     def note_loop(self) -> None:
-        """Called when the script begins to iterate over a loader."""
+        """Finds the script's numeric variables and their initial values. Called when a loop over a loader begins."""
         self._numbers.find()
         if self._progress.batches == 0:
             self._first = self._numbers.numbers_by_name() | self._first
@@ -102,7 +105,9 @@ class OwnRecord:
     # --- while the script trains ---
 
     def write_record(self, place: tuple[int, int] = (0, 0)) -> None:
-        """Called before each batch on which the script trains, with its ``place``, and when none is left."""
+        """Writes the script's counters to shared memory, before each training batch and when no batch is left.
+        ``place``: (ID of the epoch, number of batches read).
+        """
         now = self.now(place)
         if self._before is not None:
             before, self._before = self._before, None
@@ -112,7 +117,7 @@ class OwnRecord:
         if not (now.schedules or now.kept or now.carried):
             return
         encoded = msgspec.msgpack.encode(now)
-        if len(encoded) > ROOM_BYTES:  # the script keeps hundreds of numbers or schedules
+        if len(encoded) > ROOM_BYTES:  # only if the script has hundreds of variables or schedulers
             shorter = Record(now.passes, place, now.schedules, now.pace), Record(now.passes, place)
             encoded = next(one for one in map(msgspec.msgpack.encode, shorter) if len(one) <= ROOM_BYTES)
         self._context.board.records.write(self._context.rank, encoded)
@@ -130,7 +135,8 @@ class OwnRecord:
         if len(self._pace) != len(counts):  # the script has created or dropped a schedule
             self._pace = []
         if self._progress.own_steps > steps:
-            if passes == self._progress.passes and len(before) == len(counts):  # else some step after each epoch
+            # Measure only within one epoch, since some schedulers also step at the end of each epoch.
+            if passes == self._progress.passes and len(before) == len(counts):
                 self._pace = [now - then for now, then in zip(counts, before, strict=True)]
             self._counted = self._progress.own_steps, self._progress.passes, counts
         elif passes != self._progress.passes:
@@ -153,28 +159,34 @@ class OwnRecord:
         return [exchange.settings for exchange in self._exchanges]
 
     def restore(self, load: Callable[[], None] | None) -> None:
-        """Restores the script's state: calls ``load``, which takes it from another worker, and then sets what counts
-        batches to where this worker was. The other has trained on, and has fewer batches left. ``load``: None if all
-        workers were lost at once."""
+        """Restores the script's state after a restart.
+
+        Calls ``load``, which copies another worker's state. Then resets the per-batch counters to the values of the
+        replaced process, because the other worker has trained on more batches since. ``load`` is None if all workers
+        died at once.
+        """
         before = self._before
         if before is None:
             (load or self._load_last_settings)()
             return
-        if self._replays is None:  # else the script has trained on a dummy batch since
+        if self._replays is None:  # only on the first call: by later calls, a dummy batch has changed the schedulers
             self._replays = [Replay(one) for one in outer(self._keeper.find_schedulers(self._exchanges))]
         (load or self._load_last_settings)()
-        # With ``--batches-per-step``, the schedules must be where the run is: see ``follow_run``.
+        # With ``--batches-per-step``, schedulers follow the run's step count instead; ``follow_run`` sets them.
         counts = [] if self._context.job.batches_per_step else self._steps_of_schedules(before)
         for replay, steps in zip(reversed(self._replays), reversed(counts), strict=False):
             replay.to(steps)
-        # If this worker had finished the epoch, the other's values are newer, except those that only this worker sets.
+        # If the replaced process had finished its epoch, the ``run.keep`` values copied from another worker are newer
+        # than its own. Then restore only those that still have their initial value.
         is_newest, values = load is None or before.passes == self._progress.passes, self._keeper.values
         values.load({name: value for name, value in before.kept.items() if is_newest or values.is_unchanged(name)})
 
     def follow_run(self, place: tuple[int, int], load: Callable[[], None] | None) -> bool:
-        """With ``--batches-per-step``, sets the script's state to the run's before the step at ``place``. ``load``
-        takes it from another worker. If it is None, steps the schedules as far as the records of all workers tell.
-        Returns False if they do not tell."""
+        """With ``--batches-per-step``, brings the script's state up to the run's step at data position ``place``.
+
+        ``load`` copies the state from another worker. If ``load`` is None, advances the schedulers to the step counts
+        that the workers have recorded. Returns False if these records are not enough to restore the schedulers.
+        """
         board, schedules, values = self._context.board, self._outer(), self._keeper.values
         written = filter(None, map(board.records.read, range(board.width)))
         records = [msgspec.msgpack.decode(one, type=Record) for one in written]
@@ -187,20 +199,22 @@ class OwnRecord:
             return True
         if not self._progress.step_number:
             return True
-        if not schedules and place[1] > 1:  # in a new epoch, the script may have set others
+        if not schedules and place[1] > 1:  # at an epoch's start, the script may have set newer hyper-parameters
             self._load_settings_of(max(range(board.width), key=self._exchanges[0].memory.pushed.__getitem__))
         for index, schedule in enumerate(schedules):
             pace = self._pace[index] if self._pace else 0
             counts = [one.schedules[index] + pace * (one.place not in (place, (0, 0))) for one in records]
-            schedule.optimizer._opt_called = True  # type: ignore[attr-defined]  # else torch warns of the order
+            # Avoids torch's warning about the order of steps.
+            schedule.optimizer._opt_called = True  # type: ignore[attr-defined]
             for _ in range(max(counts, default=0) - schedule.last_epoch):
                 schedule.step()
         is_known = bool(self._pace) or any(one.place == place for one in records)
         return self._keeper.is_of_this_process and (is_known or not schedules)
 
     def _steps_of_schedules(self, before: Record) -> list[int]:
-        """Returns how many steps each schedule should have taken. If the last batch counts as trained on, the process
-        may have ended before it stepped them."""
+        """Returns how many steps each scheduler should have taken. Adds the steps for the last batch if that batch
+        counts as trained on, because the record was written before the batch.
+        """
         rank, (epoch, batches) = self._context.rank, before.place
         counts = epoch != 0 and done_in(self._context.board.places, rank, epoch) >= batches
         return [
@@ -209,13 +223,15 @@ class OwnRecord:
         ]
 
     def _load_last_settings(self) -> None:
-        """Keeps the settings that the script has made for an epoch without a step so far: they are newer."""
+        """Restores the hyper-parameters of this worker's last step, unless the script has just set newer ones for an
+        epoch that has had no step yet.
+        """
         is_set = self._replayed not in (None, self._settings()) and not self._catching_up.had_stepped_in_next
-        if not is_set and not self._context.job.batches_per_step:  # ``follow_run`` finds those
+        if not is_set and not self._context.job.batches_per_step:  # with that option, ``follow_run`` restores them
             self._load_settings_of(self._context.rank)
 
     def _load_settings_of(self, worker: int) -> None:
-        """Takes the hyper-parameters that this worker had in its last step from shared memory."""
+        """Loads the hyper-parameters of ``worker``'s last step from shared memory into this script's optimizers."""
         for exchange in self._exchanges:
             data = exchange.memory.slots[worker].settings if exchange.stepped_by is exchange.optimizer else b""
             groups = optimizers.decode(data) if data else []
@@ -223,7 +239,9 @@ class OwnRecord:
                 exchange.load_settings(groups)
 
     def _tell_numbers(self, before: Record, now: Record) -> None:
-        """Names the numbers that have begun anew, unless the script has set them to something else at its top."""
+        """Warns of the script's numeric variables that the restart has reset. Skips variables whose initial value has
+        changed, since the script probably restores them itself.
+        """
         lost = {
             name: (first, was, now.carried[name][1])
             for name, (first, was) in before.carried.items()
@@ -256,7 +274,7 @@ def _begun_anew(lost: dict[str, tuple[Number, Number, Number]]) -> tuple[str, st
 
 
 def _shown(value: Number) -> str:
-    """Returns the number as Python reads it."""
+    """Returns the number as a Python expression, such as ``float("inf")``."""
     return f'float("{value}")' if value is not None and math.isinf(value) else repr(value)
 
 

@@ -1,7 +1,8 @@
 """Blocks a worker that has no batches left until all workers have finished the epoch.
 
-A worker first waits at the *tail*, until no worker can return unused batches, and then at the end of the epoch. Then
-all workers check the loss, average the buffers, and copy the newest parameters (``protocol/rounds.py``).
+The worker waits twice: first until no other worker can return unused batches (the *tail*), then at the barrier that
+ends the epoch. Then all workers check the loss, average the model buffers, and copy the newest parameters
+(``protocol/rounds.py``).
 """
 
 from __future__ import annotations
@@ -46,8 +47,9 @@ class Parking:
     def _wait_at_tail(
         self, place: int, ask: Callable[[int, BoardState], bool | Waiting], decide: Callable[[], bool | Waiting]
     ) -> bool:
-        """Parks at ``place`` until ``ask`` returns True (the epoch goes on) or False (it is over). ``decide`` ends the
-        epoch if it can."""
+        """Waits until ``ask`` returns True (there are more batches) or False (the epoch is over). ``place``: the code
+        that tells other workers where this worker waits. ``decide``: ends the epoch if it can.
+        """
         board, rank = self._board, self._rank
         self._step_aside()
         with self._lock:
@@ -111,7 +113,7 @@ class Parking:
         self._step_aside()
         with self._lock:
             board.roll.park(self._rank, self.word(loader))
-        self._context.ring()  # a worker at the tail may now divide a dead worker's batches
+        self._context.ring()  # wakes workers without batches, which may now divide a dead worker's batches
         while board.parked[self._rank]:
             board.wait(partial(may_continue, self._rank, board))
             with self._lock:
@@ -126,7 +128,7 @@ class Parking:
         for exchange in self._exchanges:
             if not trained:
                 exchange.meeting.catch_up()
-            if not exchange.in_period:  # else ``refresh`` would overwrite local steps that are not averaged yet
+            if not exchange.in_period:  # refreshing would overwrite local-SGD steps that are not averaged yet
                 exchange.refresh(looked)
         progress.catch_up()
         progress.waited_since(begun)

@@ -23,7 +23,7 @@ class Deals:
         self.is_shared = context.job.data == "shared"
         self._leased, self._is_in_steps = leased, context.job.batches_per_step is not None
         self._deals: dict[int, Deal | None] = {}  # loader -> this worker's shard of the current epoch
-        self._reading: dict[int, tuple[int, int]] = {}  # loader -> (epoch, number of the epoch's earlier divisions)
+        self._reading: dict[int, tuple[int, int]] = {}  # loader -> (epoch, how often its batches were divided before)
 
     def current_deal(self, loader: int) -> Deal | None:
         """Returns this worker's shard of the current epoch, or of an epoch that would begin now. Returns None unless
@@ -79,8 +79,10 @@ class Deals:
         return self.is_shared and loader not in self._leased and not self._is_in_steps
 
     def _first_to_read(self, loader: int, number: int, dealt: Dealt) -> int:
-        """Returns the number of the division from which this worker first reads a shard: the one that a dead worker
-        with this rank had reached, or else the first one with a shard for this worker."""
+        """Returns the number of the first division of the epoch in which this worker reads a shard. The batches are
+        divided again whenever a worker is lost. A replacement continues in the division that the dead worker had
+        reached.
+        """
         key = self._board.places[2 * self._rank]
         for deal in range(dealt.newest, dealt.first, -1):
             if key == key_of(loader, number, deal):

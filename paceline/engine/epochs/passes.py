@@ -29,16 +29,18 @@ class Passes(Batches):
         job = parts.context.job
         self._are_lengths_alike = job.data != "own" and job.assign in ("round_robin", "lease")
         self._open: set[int] = set()  # loaders with an unfinished epoch in which this worker has a shard
-        # ``_leaving``: (loader, ``marks``) of each loop that the script has just left with ``break``.
+        # Loops that the script has just left with ``break``: (loader, version counter of the gradients).
         self._leaving: list[tuple[int, int]] = []
         self._left: set[int] = set()  # loaders left with ``break``, where this worker has still to wait for the others
-        # ``_taken``: loaders that the script left after one batch, as ``next(iter(loader))`` does -> (number of steps,
-        # ``marks``, samples read before it). The last is None within another loop.
+        # Loaders that the script left after one batch, as ``next(iter(loader))`` does -> (number of steps, version
+        # counter of the gradients, samples read before the batch). The sample count is None inside another loop.
         self._taken: dict[int, tuple[int, int, int | None]] = {}
         self._past = PastPasses(parts.context.directory)
         self.has_begun = False  # True once the script has iterated over a wrapped loader
-        self.read_by: int | None = None  # the thread that has begun the last loop
-        self._loaded: tuple[list[int], int] | None = None  # result of ``PastPasses.find`` for the loaded parameters
+        self.read_by: int | None = None  # ID of the thread that began the last loop over a loader
+        # If the script has loaded parameters of an earlier epoch: (loader of each epoch up to that one, size in bytes
+        # of the ``run.sum`` results then).
+        self._loaded: tuple[list[int], int] | None = None
         self._has_state = False  # True if the restarted script has loaded a state into its optimizer
         self.sums_before = 0  # bytes of ``run.sum`` results from epochs that the script has skipped
 
@@ -48,7 +50,8 @@ class Passes(Batches):
         if saves:
             self._saving.at_border()
         self._membership.at_border()
-        may_leave = self._leases or not self.count or self._in_steps is not None  # others take its batches
+        # A worker may leave within an epoch only if it has no fixed shard, so that other workers can take its batches.
+        may_leave = self._leases or not self.count or self._in_steps is not None
         if self._board.leaving[self._rank] and not self._ending.over and may_leave:
             self._membership.depart()
 
@@ -134,7 +137,8 @@ class Passes(Batches):
         if is_training:  # no checkpoint is saved between an epoch and its evaluation
             self._saving.at_border()
         if self._places.get(loader, (0, 0))[1] == 0:
-            self.fetching()  # restores the schedulers; if the epoch was half read, the loader does this later
+            # Restores the schedulers; for a half-read epoch, the loader does so after it has skipped batches.
+            self.fetching()
         if is_over:
             return False, 0, False
         return True, self._skip(loader), self._in_steps == loader or (is_training and self._open_leases(loader))
@@ -150,7 +154,7 @@ class Passes(Batches):
         if catching_up.count_behind(loader if is_training else None):
             return True
         if not is_training and (catching_up.is_added or (catching_up.resumed is None and catching_up.is_repeating)):
-            return True  # the others train already, so the script must first do what follows this evaluation
+            return True  # replay this evaluation too: the other workers are already training again
         if is_training:
             if not self._membership.join(self.count, begins=loader):
                 return True
@@ -209,7 +213,7 @@ class Passes(Batches):
     def _end_steps(self, loader: int) -> None:
         self._close_steps(loader)
         if self._gradients is not None and (self._catching_up.is_muted or self._ending.over):
-            self._gradients.take_last_buffers()  # undoes what a dummy batch has done to them
+            self._gradients.take_last_buffers()  # undoes a dummy batch's changes to the model buffers
 
     def _undo_ghost(self) -> None:
         had_ghost = self._catching_up.has_ghost

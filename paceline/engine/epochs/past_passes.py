@@ -40,7 +40,7 @@ class PastPasses:
         number, mark, loader = self._last
         sums = self._directory / past_sums.NAME
         row = _ROW.pack(mark, loader, sums.stat().st_size if sums.exists() else 0)
-        with suppress(OSError):  # if the disk is full, a checkpoint of this epoch is not recognised later
+        with suppress(OSError):  # if the disk is full, the script's checkpoint of this epoch is not recognized later
             file = os.open(self._directory / NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
             try:
                 os.pwrite(file, row, (number - 1) * _ROW.size)

@@ -21,7 +21,7 @@ NAME = "sums"
 # Header of a result: ID of the script's line, step, 1 if the line already had a result in this epoch, number of
 # integers, number of floats.
 _HEADER = struct.Struct("=QQQII")
-_AHEAD_BYTES = 1 << 16  # a thousand results of a few numbers
+_AHEAD_BYTES = 1 << 16  # disk space reserved ahead: enough for about a thousand results of a few numbers
 
 
 class PastSums:
@@ -54,15 +54,17 @@ class PastSums:
         return end + len(data)
 
     def _reserve(self, end: int) -> None:
-        """Takes space on the disk for the results after byte ``end``, which can then be written to a full disk."""
+        """Reserves disk space after byte ``end``, so that the next results can be written even if the disk fills up."""
         if end + _AHEAD_BYTES // 2 > self._reserved:
             with suppress(OSError):
                 reserve(self._file, end, _AHEAD_BYTES)
                 self._reserved = end + _AHEAD_BYTES
 
     def next(self, end: int, place: int, *, of_pass: bool) -> Numbers | None:
-        """Returns the next result of script line ``place`` that the script has not got yet; None if there is none.
-        ``of_pass``: returns the total of the line's results in one epoch."""
+        """Returns the next stored ``run.sum`` result of the script line with ID ``place``; None if none is left.
+        ``end``: size in bytes of the complete results. ``of_pass``: True to return the total of the line's results in
+        one epoch.
+        """
         self._read_up_to(end)
         passes = self._left[place]
         while passes and not passes[0]:

@@ -20,7 +20,9 @@ from paceline.protocol.rounds import LEFT
 
 
 def key_of(loader: int, number: int, deal: int = 0) -> int:
-    """Packs a loader, an epoch and the number of a division of the epoch among workers into a nonzero ID."""
+    """Packs a loader's number, an epoch's number and ``deal`` into a nonzero ID. ``deal`` counts how often the epoch's
+    batches were divided again among the workers.
+    """
     return loader + 1 << 48 | (deal & 0xFFFF) << 32 | number
 
 
@@ -32,7 +34,7 @@ def number_of(key: int) -> int:
     return key & 0xFFFFFFFF
 
 
-_FINISHED = ALL >> 1  # stands for all batches of a shard that was finished before the run was resumed
+_FINISHED = ALL >> 1  # a batch count that means: the whole shard was trained on before the run was resumed
 
 
 def tell(
@@ -63,7 +65,8 @@ def tell(
             done = (steps_done(board.places, key_of(loader, now)),) * len(done)
         known = {
             "passes": now,
-            "before": [msgspec.to_builtins(one) for one in before],  # a ``TrainedBatches`` for each earlier division
+            # Which batches were trained on before each time that the epoch was divided again among the workers.
+            "before": [msgspec.to_builtins(one) for one in before],
             "done": done,
             "cuts": part.sizes.cuts(loader, now, dealt.newest - dealt.first) if part.sizes and len({*done}) > 1 else (),
             "size": size,
@@ -93,13 +96,16 @@ def _done(context: Context, loader: int, number: int, dealt: Dealt, worker: int)
 
 
 def done_in(places: Sequence[int], worker: int, key: int) -> int:
-    """Returns how many batches a worker has trained on in epoch ``key``. ``places``: (key, count) of each worker."""
+    """Returns how many batches a worker has trained on in the epoch with ID ``key``. ``places``: a flat list with
+    (epoch ID, number of batches) of each worker.
+    """
     return places[2 * worker + 1] if places[2 * worker] == key else 0
 
 
 def steps_done(places: Sequence[int], key: int) -> int:
-    """With ``--batches-per-step``, returns how many steps the run has taken in epoch ``key``. Each worker's position
-    counts steps then."""
+    """With ``--batches-per-step``, returns how many steps the run has taken in the epoch with ID ``key``. ``places``:
+    (epoch ID, number of steps) of each worker.
+    """
     return max(done_in(places, worker, key) for worker in range(len(places) // 2))
 
 
@@ -112,7 +118,7 @@ def dealt_alike(state: Mapping[str, Any], known: Mapping[str, Any], job: Job) ->
     """True if this job divides the epoch among workers in the same way as the run that saved the checkpoint."""
     is_cut_anew = _is_uncut(known) is job.pace.waits_for_all(job.workers)
     if is_cut_anew and job.data != "own" and state["assign"] == "round_robin" and len({*known["done"]}) > 1:
-        return False  # perhaps among the last batches, which are divided differently now
+        return False  # workers may have reached the epoch's last batches, which this job divides differently
     return (len(known["done"]), state["assign"]) == (job.workers, job.assign) and not known.get("cuts")
 
 
@@ -127,7 +133,8 @@ def _is_old(known: Mapping[str, Any]) -> bool:
 
 def trained_before(state: Mapping[str, Any], job: Job) -> tuple[tuple[TrainedBatches, ...], ...]:
     """Returns, for each loader, which batches of its unfinished epoch the checkpoint counts as trained on. Raises
-    ConfigError if the epoch began with other pieces of batches (``--split-batches``)."""
+    ConfigError if the epoch began with another value of ``--split-batches`` or ``--batches-per-step``.
+    """
     found = []
     if state.get("splits", False) != job.split_batches and any(sum(known["done"]) for known in state["loaders"]):
         word = "without" if job.split_batches else "with"

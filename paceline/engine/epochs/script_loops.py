@@ -1,4 +1,4 @@
-"""Follows a script's loops over its wrapped loaders: what of them depends on the script's models and gradients.
+"""Follows a script's loops over its wrapped loaders, and does the work that needs the script's models and gradients.
 
     script --> data/loader_pass.py --> ScriptLoops --> Passes: which batches the worker reads, and where it waits
 
@@ -26,7 +26,7 @@ from paceline.protocol.loop_calls import LoopCalls
 
 
 class Decided(Protocol):
-    """What the run has decided about a worker's loops. On other machines, this is as old as the last answer."""
+    """The run's decisions about a worker's loops. A remote worker sees them as of the last reply that it received."""
 
     @property
     def over(self) -> bool:
@@ -54,7 +54,9 @@ class Decided(Protocol):
 
 
 class PassTurns(Turns, Protocol):
-    """``StepTurns`` (``engine/worker/step_turns.py``) explains the methods."""
+    """Gives a loop the batches that this worker claims with ``--batches-per-step``. ``StepTurns``
+    (``engine/worker/step_turns.py``) documents the methods.
+    """
 
     def begin_pass(self) -> None: ...
 
@@ -62,9 +64,11 @@ class PassTurns(Turns, Protocol):
 
 
 class ScriptLoops:
-    """Implements ``LoaderCalls`` of ``data/loader_pass.py``, whose docstrings explain the methods. ``exchanges``: the
-    wrapped optimizers. ``turns``: only with ``--batches-per-step``. ``before_batch``: called before the script gets
-    a batch."""
+    """Receives the wrapped loaders' calls in the script's process (``LoaderCalls`` of ``data/loader_pass.py``).
+
+    ``exchanges``: the wrapped optimizers. ``turns``: claims batches with ``--batches-per-step``, otherwise None.
+    ``before_batch``: called before the script gets a batch.
+    """
 
     def __init__(
         self,
@@ -76,7 +80,7 @@ class ScriptLoops:
     ) -> None:
         self._run, self._decided, self._exchanges = run, decided, exchanges
         self._turns, self._before_batch = turns, before_batch
-        self._in_training_mode: dict[int, bool] = {}  # loader -> as the script began its last loop
+        self._in_training_mode: dict[int, bool] = {}  # loader -> True if its last loop began in training mode
         self.models: list[nn.Module] = []
         self.ahead = ReadAhead(self._version, run.read_ahead, self._is_within)
         self.has_begun = False  # True once the script has iterated over a wrapped loader
@@ -85,13 +89,13 @@ class ScriptLoops:
         self._in_progress: set[int] = set()  # loaders that the script is iterating over
         self._has_batch: set[int] = set()  # loaders of which this worker has read a batch in the current loop
         self._stepped_in: set[int] = set()  # loaders in whose last loop the script has stepped
-        self._last, self._is_real = -1, True  # the loader that gave the last batch; False if that was a dummy
+        self._last, self._is_real = -1, True  # the loader that gave the last batch, and whether that batch was real
         self._skips: dict[int, int] = {}
         self._is_leased: dict[int, bool] = {}
         self._pending: defaultdict[int, Pending] = defaultdict(Pending)
         self._held: dict[int, int] = {}  # loader -> number of batches read ahead, as last reported
-        self._version_before: dict[int, int] = {}  # loader -> result of ``_version()`` when its loop began
-        self._marks: tuple[int, object] = (0, None)  # (version of the gradients, their ``gradient_marks``)
+        self._version_before: dict[int, int] = {}  # loader -> version counter of the gradients when its loop began
+        self._marks: tuple[int, object] = (0, None)  # (version counter of the gradients, their last fingerprint)
 
     @property
     def over(self) -> bool:
@@ -99,7 +103,7 @@ class ScriptLoops:
 
     @property
     def has_dummy(self) -> bool:
-        """True while the script computes on a dummy batch, also of an epoch that it only replays."""
+        """True while the script computes on a dummy batch, including in a finished epoch that it only replays."""
         return self.has_ghost or (not self._is_real and self._last in self._in_progress)
 
     def epoch(self, loader: int) -> int:
@@ -173,7 +177,7 @@ class ScriptLoops:
 
     def more(self, loader: int) -> bool:
         more = self._run.more(loader)
-        self._skips[loader] = 0  # the worker skips none of the batches that others have left
+        self._skips[loader] = 0  # batches taken over from other workers are never skipped
         return more
 
     def end_loop(self, loader: int) -> None:
@@ -183,8 +187,9 @@ class ScriptLoops:
         self._run.left(loader, self._close(loader))
 
     def _close(self, loader: int) -> int:
-        """Returns ``_version()`` at the end of a loop. If the loop has trained nothing, its batches are never read
-        again."""
+        """Ends a loop over ``loader``, and returns the version counter of the gradients. If the loop has changed no
+        gradient, its batches are not queued to be read again.
+        """
         self._in_progress.discard(loader)
         if self._turns is not None and self._in_training_mode[loader] and not self._in_progress & self._stepped_in:
             self._turns.end_pass()
@@ -201,7 +206,7 @@ class ScriptLoops:
     def stepping(self) -> None:
         """Called before each optimizer step. Reports which batches the script has only read ahead, which the step does
         not use."""
-        call_late_handlers()  # a script without wrapped loaders never calls ``border``
+        call_late_handlers()  # runs deferred signal handlers, in case the script has no wrapped loader to do so
         self._stepped_in |= {self._last} & self._in_progress
         self.ahead.use()
         for loader in self._version_before:
@@ -210,7 +215,7 @@ class ScriptLoops:
                 self._run.holds(loader, held)
 
     def script_ended(self) -> None:
-        """Called when the script has ended."""
+        """Ends the loops that are still open. Called when the script has ended."""
         self.ahead.end_deferred()
         self._run.ended(self._version())
 
@@ -221,7 +226,9 @@ class ScriptLoops:
         self._keep_version()
 
     def _keep_version(self) -> None:
-        """Hides from ``_version`` that paceline has cleared gradients. An evaluation would else look like training."""
+        """Keeps the gradients' version counter unchanged after paceline itself has cleared gradients. Otherwise an
+        evaluation would look like training.
+        """
         self._marks = (self._marks[0], self._gradient_marks())
 
     def _is_within(self, loader: int) -> bool:

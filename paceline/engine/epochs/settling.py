@@ -67,7 +67,8 @@ class Settling:
 
     def _stop_waiting(self, given_up: Sequence[int]) -> bool:
         """Stops waiting for replacements of these dead workers, so that other workers take over their batches. Does
-        nothing and returns False while a synchronous step is open."""
+        nothing and returns False while a synchronous step is in progress.
+        """
         board = self._board
         for worker in given_up:
             board.roll.hold_steps_for(worker)  # no step can end during the check, since it would need this worker
@@ -135,14 +136,16 @@ class Settling:
             board.ring(board.common)
 
     def end_leases(self, loader: int, worker: int) -> bool | Waiting:
-        """For a worker at the tail: returns True if it may take returned batches, False if the epoch is over."""
+        """For a worker without batches: returns True if it may take batches that others have returned, False if the
+        epoch is over, and ``Waiting`` if neither is known yet.
+        """
         board = self._board
         self.drain(loader)
         if board.returned[loader] or board.drained[loader] > board.passes(loader)[worker]:
             return board.returned[loader] > 0
         return Waiting(board.common, "other workers may still return unused batches")
 
-    # --- where batches are dealt by number ---
+    # --- epochs that are divided into fixed shards ---
 
     def _lose(self, worker: int) -> None:
         """Records how many batches of its shard a dead worker has trained on. Called if the worker is not replaced."""
@@ -155,7 +158,9 @@ class Settling:
                 board.shares.lose(loader, number)
 
     def end_deal(self, loader: int, number: int, deal: int) -> bool | Waiting:
-        """Returns True if the epoch's remaining batches are divided again, False if the epoch is over."""
+        """Decides what follows once the workers have read their shards. Returns True if a lost worker's batches are
+        divided among the others, False if the epoch is over, and ``Waiting`` if it is too early to decide.
+        """
         board = self._board
         if board.drained[loader] >= number:
             return False

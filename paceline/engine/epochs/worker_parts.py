@@ -22,7 +22,11 @@ from paceline.engine.steps.worker_progress import Progress
 
 
 class Parts:
-    """``after_meeting``: as in ``Periods``. ``position``, ``own_state``: as in ``Saving``."""
+    """Holds the components of a worker that optimizer steps and epochs share.
+
+    ``after_meeting``: called after the workers have averaged their local steps. ``position`` and ``own_state`` return,
+    for a checkpoint, all workers' position in the data and this worker's progress.
+    """
 
     def __init__(
         self,
@@ -35,7 +39,7 @@ class Parts:
         own_state: Callable[[], dict[str, Any]],
     ) -> None:
         self.context = context
-        self.exchanges: list[Exchange] = []  # one for each wrapped optimizer
+        self.exchanges: list[Exchange] = []  # the gradient synchronizer of each wrapped optimizer
         self.stores: list[Exchange] = []
         self.leases: dict[int, Leases] = {}  # loader -> its batch reservations
         self.collectives = collectives

@@ -30,8 +30,11 @@ def by_place(table: TensorTable, workers: int) -> tuple[tuple[int, int, int], ..
 
 
 class ModelBuffers(Sequence[tuple[str, torch.Tensor]]):
-    """The buffers of ``model``. Finds each buffer by name at each access, since scripts may assign a new tensor
-    (``self.mean = 0.9 * self.mean + ...``). ``alike``: ignores a new tensor of another shape or dtype."""
+    """The buffers of ``model``, looked up by name at each access.
+
+    A script may assign a new tensor to a buffer (``self.mean = 0.9 * self.mean + ...``). With ``alike``, a new tensor
+    of another shape or dtype is ignored.
+    """
 
     def __init__(self, model: nn.Module, buffers: Sequence[tuple[str, torch.Tensor]], *, alike: bool = False) -> None:
         self._model, self._before, self._alike = model, list(buffers), alike
@@ -62,7 +65,10 @@ class ModelBuffers(Sequence[tuple[str, torch.Tensor]]):
 
 
 class AlikeBuffers(ModelBuffers):
-    """A model's buffers, then a mask: 1 for each buffer that must be copied from one worker, not averaged."""
+    """A model's buffers, followed by one extra tensor: a mask with a byte for each buffer.
+
+    A 1 in the mask means that the buffer must be copied from one worker instead of averaged over all workers.
+    """
 
     def __init__(self, model: nn.Module, buffers: Sequence[tuple[str, torch.Tensor]]) -> None:
         super().__init__(model, buffers, alike=True)
@@ -80,7 +86,7 @@ class AlikeBuffers(ModelBuffers):
         return (MARKS, self._marks) if place == len(self._marks) else super().__getitem__(place)
 
     def look(self) -> None:
-        """Finds buffers that the model writes part by part. Called after each step."""
+        """Detects buffers of which a step overwrites only some values, such as a queue. Called after each step."""
         for place, look in list(self._looks.items()):
             if look.look(self[place][1]):
                 self._marks[place] = 1
@@ -103,16 +109,19 @@ class Buffers:
             self._views.append([table.view(entry, vectors[entry.dtype]) for entry in table.entries])
 
     def publish_buffers(self, number: int, weight: float, member: int | None = None) -> None:
-        """Copies this worker's buffers to shared memory after epoch or step ``number``. ``weight``: for the average.
-        ``member``: under which number; None: the worker's rank."""
+        """Copies this worker's buffers to shared memory after epoch or step ``number``.
+
+        ``weight`` is their weight in the average. ``member`` is the index to store them under (default: own rank).
+        """
         place = self._place(number, self._rank if member is None else member)
         with torch.no_grad():
             for view, (_, tensor) in zip(self._views[place], self._named, strict=True):
                 view.copy_(tensor)
-        self._weights[place] = weight  # last, since the process may be killed before
+        # Written last, so that half-copied buffers are not averaged if this process is killed.
+        self._weights[place] = weight
 
     def equal(self, number: int, member: int) -> bool:
-        """True if this worker's buffers have the bits that ``publish_buffers`` has stored under these numbers."""
+        """True if this worker's buffers are bitwise equal to those published for ``member`` after step ``number``."""
         views = self._views[self._place(number, member)]
         return all(same_bits(view, tensor.cpu()) for view, (_, tensor) in zip(views, self._named, strict=True))
 
@@ -133,7 +142,7 @@ class Buffers:
             for index, (_, tensor) in enumerate(self._named):
                 given = [self._views[place][index] for place in places]
                 if index in from_one or all(same_bits(given[0], one) for one in given[1:]):
-                    tensor.copy_(given[0])  # equal on all workers, or written part by part: not averaged
+                    tensor.copy_(given[0])  # a buffer that is equal on all workers, or a queue, is not averaged
                 elif tensor.is_floating_point() or tensor.is_complex():
                     wide = torch.zeros_like(given[0], dtype=torch.promote_types(tensor.dtype, torch.float32))
                     for place, one in zip(places, given, strict=True):

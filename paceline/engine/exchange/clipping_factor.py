@@ -1,6 +1,7 @@
-"""Lets a step use the gradients that were sent for their norm, if the script has only clipped them since.
+"""Avoids sending gradients twice when a script clips them (between GPUs and between hosts).
 
-The step then sends the clipping factor, and not the gradients again. Used between GPUs and between hosts.
+Gradients are sent once to compute their global norm. If the script has only clipped them since, the optimizer step
+sends just the clipping factor.
 """
 
 from __future__ import annotations
@@ -12,8 +13,11 @@ import torch
 
 
 class ClippingFactor:
-    """Remembers by which factor the script has clipped its gradients. ``is_scaled_by(factor)``: True if each gradient
-    is the one that was sent, times the factor; the factor is None if the script has not clipped."""
+    """Remembers the factor by which the script has clipped its gradients since they were sent to compute their norm.
+
+    The callback ``is_scaled_by(factor)`` must return True if each gradient equals the sent one times ``factor``. It
+    gets None if the script has not clipped.
+    """
 
     def __init__(self, is_scaled_by: Callable[[torch.Tensor | None], bool]) -> None:
         self._is_scaled_by = is_scaled_by
@@ -21,7 +25,7 @@ class ClippingFactor:
         self._factor: torch.Tensor | None = None
 
     def measured(self, *, usable: bool) -> None:
-        """Called when the script requests the gradient norm. ``usable``: the step can use the gradients sent for it."""
+        """Called after the gradients were sent to compute their norm. ``usable``: the optimizer step may reuse them."""
         self._is_sent, self._factor = usable, None
 
     def clipped(self, factor: torch.Tensor) -> None:
@@ -29,7 +33,7 @@ class ClippingFactor:
         self._factor = factor
 
     def find(self) -> float | None:
-        """Returns the factor for the gradients that were sent. None: the step must send the gradients."""
+        """Returns the clipping factor to apply to the gradients already sent, or None if they must be sent again."""
         if not self._is_sent:
             return None
         factor = 1.0 if self._factor is None else float(self._factor)

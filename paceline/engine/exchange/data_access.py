@@ -1,6 +1,7 @@
-"""Notes when a script uses ``data`` of a parameter or gradient. torch does not count writes through it in ``_version``.
+"""Detects when a script accesses ``.data`` of a parameter or gradient; ``_version`` misses writes through ``.data``.
 
-Before the first use, a worker need not compare all parameters at each step, which takes 5 % of a small model's time.
+Until the first access, a worker can skip comparing all parameters in each step, which takes 5 % of a small model's
+time.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from torch import nn
 
 _usual: Any = torch.Tensor.data
 _uses = 0
-_IS_USED = "_paceline_data_is_used"  # attribute of watched gradients
+_IS_USED = "_paceline_data_is_used"  # name of a flag on a gradient tensor: True once its ``.data`` was accessed
 
 
 def watch() -> None:
@@ -27,7 +28,7 @@ def uses() -> int:
 
 
 def watch_gradient(gradient: torch.Tensor) -> None:
-    """Begins to watch ``gradient.data``."""
+    """Starts to record whether ``gradient.data`` is read or assigned."""
     if vars(torch.Tensor).get("data") is not _watched:
         torch.Tensor.data = _watched  # type: ignore[assignment]
     setattr(gradient, _IS_USED, False)
@@ -46,14 +47,16 @@ class GradientMark(NamedTuple):
         return GradientMark(gradient, gradient._version)
 
     def is_of(self, gradient: torch.Tensor | None, *, writes: int = 0) -> bool:
-        """True if this is the marked tensor, after exactly ``writes`` operations in place, and if its ``data`` was not
-        used since ``watch_gradient``."""
+        """True if ``gradient`` is the remembered tensor and was modified in place exactly ``writes`` times since.
+
+        Always False if its ``.data`` was accessed since ``watch_gradient``.
+        """
         marked = self.gradient
         return gradient is marked and marked._version == self.version + writes and not getattr(marked, _IS_USED)
 
 
 def replace(parameter: nn.Parameter, values: torch.Tensor) -> None:
-    """Assigns ``parameter.data`` without counting this use."""
+    """Assigns ``parameter.data`` without counting it as an access by the script."""
     _usual.__set__(parameter, values)
 
 

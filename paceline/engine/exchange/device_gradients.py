@@ -34,16 +34,19 @@ class DeviceGradients:
         self._parameters, self._optimizer, self._replica, self._memory = parameters, optimizer, replica, memory
         self._rank = rank
         self.early = DuringBackward(parameters)
-        # By parameter, for all workers in this step: which have a gradient, and which count for the norm.
+        # Masks with a byte per parameter: 1 if any worker has a gradient for it; 1 if any includes it in the norm.
         self._given = self._chosen = b""
         self._is_alone = False  # True if no other worker is in this step: the average is this worker's gradient
         self._is_measured = False  # True if the gradients were averaged to compute their norm, before the step
         self.clipping = ClippingFactor(self._is_scaled_by)
-        self._marks: list[data_access.GradientMark | None] = []  # each parameter's gradient at the last norm
-        # To notice changes by the script: the parameters' ``_version``, ``data_access.uses()`` and norms after a step.
+        # Each gradient and its ``_version`` when the norm was last computed.
+        self._marks: list[data_access.GradientMark | None] = []
+        # Taken after each step, to detect parameter changes by the script: (each parameter's ``_version``, number of
+        # ``.data`` accesses, each parameter's norm).
         self._after_step: tuple[list[int], int, list[float]] = [], 0, []
         self.loads = 0  # how many loaded checkpoints this worker's optimizer state includes
-        self._edits: dict[int, torch.Tensor] = {}  # new values of parameters that a script has changed
+        # Parameter index -> new values, if a script has modified the parameter between two steps.
+        self._edits: dict[int, torch.Tensor] = {}
 
     # --- the script's gradients ---
 
@@ -52,7 +55,7 @@ class DeviceGradients:
         gradients = [parameter.grad for parameter in self._parameters]
         self._replica.write_mask(bytes(gradient is not None for gradient in gradients))
         given = [dense(gradient) for gradient in gradients if gradient is not None]
-        # Finding the largest value takes a CPU ten times as long as a sum of squares, which may overflow.
+        # Try the 2-norm first: on a CPU it is ten times as fast as the maximum norm. It can overflow, though.
         return math.isfinite(norm_of(given, 2.0)) or math.isfinite(norm_of(given, math.inf))
 
     def measured(self) -> None:
@@ -62,7 +65,10 @@ class DeviceGradients:
         self.clipping.measured(usable=self._is_measured)
 
     def _is_scaled_by(self, factor: torch.Tensor | None) -> bool:
-        """A device keeps no copy to compare with, so this counts writes: clipping writes each gradient once."""
+        """True if the gradients are unchanged since their norm was computed, except for clipping.
+
+        No copy is kept to compare with, so this counts in-place writes: clipping writes each gradient once.
+        """
         return self._is_measured and all(
             parameter.grad is None if mark is None else mark.is_of(parameter.grad, writes=int(factor is not None))
             for parameter, mark in zip(self._parameters, self._marks, strict=True)
@@ -77,7 +83,7 @@ class DeviceGradients:
     # --- what scripts change in their parameters between two steps ---
 
     def write_edits(self, number: int) -> None:
-        """Marks parameters that the script itself may have changed since the last step. ``number``: the next step."""
+        """Flags in shared memory the parameters that the script may have modified before step ``number``."""
         versions, uses, norms = self._after_step
         now = [parameter._version for parameter in self._parameters]
         mask = bytes(new != old for new, old in zip(now, versions, strict=True))
@@ -91,8 +97,10 @@ class DeviceGradients:
             edits.publish(number)
 
     def _edited(self, number: int, members: Sequence[int]) -> dict[int, torch.Tensor]:
-        """Returns tensors, by parameter index, whose sums over all members are the parameters changed by a script: the
-        new values on the first member with changes, zeros on the others."""
+        """Returns tensors, by parameter index, whose all-reduce broadcasts the parameters that a script has modified.
+
+        The first of ``members`` with modifications contributes its new values; all other workers contribute zeros.
+        """
         slots = self._memory.slots
         first = next((worker for worker in members if slots[worker].has_edits(number)), None)
         if first is None:
@@ -105,11 +113,11 @@ class DeviceGradients:
         }
 
     def _note_parameters(self, *, norms: bool) -> None:
-        """Stores the parameters' versions after a step, to notice changes by the script. ``norms``: also norms."""
+        """Remembers each parameter's ``_version`` and, with ``norms``, its norm, to detect changes by the script."""
         versions = [parameter._version for parameter in self._parameters]
         self._after_step = versions, data_access.uses(), self._replica.fingerprint() if norms else []
 
-    # --- for GroupRounds ---
+    # --- methods that GroupRounds calls ---
 
     def read_masks(self, round_: int, members: tuple[int, ...]) -> None:
         slots = [self._memory.slots[worker] for worker in members]
@@ -117,7 +125,7 @@ class DeviceGradients:
         self._given = _union([slot.mask for slot in slots if slot.weight(round_) >= 0])
 
     def average(self, round_: int, members: tuple[int, ...], share: float | None, add_up: Callable[[Any], Any]) -> None:
-        """``share``: this worker's weight in the average; None: the sums of the buckets are the average already."""
+        """All-reduces the gradients. ``share`` is this worker's weight; None if backward has already averaged them."""
         self._is_alone, self._is_measured, self._edits = len(members) == 1, False, {}
         if self._is_alone:
             return
@@ -134,7 +142,7 @@ class DeviceGradients:
         self.early.expect(self.buckets, share, start)
 
     def drop(self) -> None:
-        """Makes new buckets, since collectives that have not ended may still write to these."""
+        """Discards the gradient buckets, since unfinished all-reduces may still write to them."""
         self.early.reset_buckets()
         vars(self).pop("buckets", None)
 
@@ -174,7 +182,8 @@ class DeviceGradients:
                 averages.append(view)
         if there:
             torch._foreach_copy_(there, averages)
-        if is_given:  # the script may keep its gradients, so the next step needs new buckets
+        # ``.grad`` now points into the buckets and the script may keep it, so the next step needs new buckets.
+        if is_given:
             del self.buckets
 
     def norm_of_average(self, order: float) -> float:

@@ -17,8 +17,10 @@ _FIRST_BYTES = 1 << 20  # as DDP: the first bucket is small, so that its all-red
 
 
 class Buckets:
-    """Flat tensors with copies of gradients. Each has parameters of one dtype and device, the last parameters first, as
-    backward reaches them."""
+    """Flat tensors into which gradients are copied for the all-reduce, like DDP's buckets.
+
+    A bucket holds gradients of one dtype and device. The last parameters come first, as backward reaches them first.
+    """
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self._parameters = parameters
@@ -42,8 +44,10 @@ class Buckets:
                 self.views[index] = part.as_strided(parameters[index].shape, dense_stride(parameters[index]))
 
     def fill(self, bucket: int, share: float) -> None:
-        """Copies gradients into the bucket, times ``share``. Parameters without a gradient get zeros, and so do all if
-        ``share`` is 0, whatever their gradients."""
+        """Copies gradients into the bucket, multiplied by ``share``, this worker's weight in the average.
+
+        A parameter without a gradient gets zeros. If ``share`` is 0, the whole bucket gets zeros.
+        """
         with torch.no_grad():
             members = self.members[bucket]
             given = {i: dense(gradient) for i in members if (gradient := self._parameters[i].grad) is not None}
@@ -55,12 +59,15 @@ class Buckets:
 
 
 class DuringBackward:
-    """Notices when backward has computed a gradient. After ``expect``, fills each complete bucket and starts its
-    all-reduce."""
+    """Hooks into backward and starts the all-reduce of each gradient bucket as soon as the bucket is complete.
+
+    It does so only in steps for which ``expect`` was called.
+    """
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self._parameters = parameters
-        self._came: dict[int, data_access.GradientMark] = {}  # parameter -> its gradient after backward
+        # Parameter index -> its gradient and the gradient's ``_version`` right after backward.
+        self._came: dict[int, data_access.GradientMark] = {}
         self._is_once = True  # False if a parameter got gradients from several backward passes since the last step
         self._expected: set[int] = set()  # parameters that had a gradient in the last step
         self._buckets: Buckets | None = None
@@ -97,14 +104,14 @@ class DuringBackward:
         self._started += 1
 
     def is_final(self) -> bool:
-        """True if each gradient is what a single backward pass has computed."""
+        """True if each gradient comes from a single backward pass and was not modified since."""
         return self._is_once and all(
             parameter.grad is None if (came := self._came.get(index)) is None else came.is_of(parameter.grad)
             for index, parameter in enumerate(self._parameters)
         )
 
     def has_started(self) -> bool:
-        """True if the all-reduce of all buckets was started, with all gradients that came."""
+        """True if every bucket's all-reduce has started, and exactly the expected parameters got gradients."""
         return (
             self._buckets is not None
             and self._started == len(self._buckets.members)
@@ -112,10 +119,10 @@ class DuringBackward:
         )
 
     def start_rest(self) -> None:
-        """Starts the all-reduce of all other buckets, with whatever they hold, since other workers may have done so."""
+        """Starts the all-reduce of the remaining buckets, filled or not, to match calls by the other workers."""
         while self._buckets is not None and self._started < len(self._buckets.members):
             self._start_next()
-        self._buckets = None  # backward must not write to them any more
+        self._buckets = None  # keeps backward from writing to buckets that are being all-reduced
 
     def reset_buckets(self) -> None:
         """Prepares for the next step. Backward starts no all-reduce before the next ``expect``."""
@@ -123,5 +130,5 @@ class DuringBackward:
         self._came, self._is_once, self._buckets, self._started = {}, True, None, 0
 
     def expect(self, buckets: Buckets, share: float, start: Callable[[torch.Tensor], None]) -> None:
-        """Lets the next backward pass fill ``buckets``, times ``share``, and call ``start`` with each full one."""
+        """Makes the next backward pass fill ``buckets`` with gradients x ``share``, and call ``start`` on each."""
         self._buckets, self._share, self._start = buckets, share, start

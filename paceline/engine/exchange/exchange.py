@@ -59,9 +59,11 @@ class Exchange(ScriptOptimizer):
         self._context, self._pace, self._share, self.lock = context, pace, share, context.lock
         self.way = way
         self.was_finite = True  # False if the last gradient had NaN or infinite values
-        self._pulled: tuple[int, int] | None = None  # last copy: (number of steps, of loaded checkpoints)
+        # (steps, loaded checkpoints) that the shared parameters included when this worker last copied them.
+        self._pulled: tuple[int, int] | None = None
         self._stepped_to = 0  # version of the shared parameters after this worker's last step
-        self.has_taken_edits = False  # True if ``refresh`` has copied changes that another worker's script has made
+        # True if ``refresh`` has copied parameters that another worker's script modified between steps.
+        self.has_taken_edits = False
         self._has_warned = False
 
     @property
@@ -80,14 +82,18 @@ class Exchange(ScriptOptimizer):
         return self.inner is not None and self.inner.steps > 0
 
     def attach(self, memory: ExchangeMemory, segment: int, close: Close) -> None:
-        """Sets the shared memory. Then worker 0 must call ``publish`` before any worker calls ``adopt``."""
+        """Connects this optimizer to its shared memory.
+
+        Afterwards worker 0 must write the initial parameters (``publish``) before any worker reads them (``adopt``).
+        """
         context, spec, pace = self._context, self.spec, self._pace
         self.memory, self._slot = memory, memory.slots[context.rank]
         assert context.lock.journal is not None
         memory.keep_journal(context.lock.journal, segment)
         pushing = context.pushing or Pushing
         views = self._share and not pace.averages_parameters
-        travels = pushing.travels and not spec.batches  # a batch's gradient has one form, wherever it is computed
+        # With --batches-per-step, local and remote workers must encode a gradient in the same form.
+        travels = pushing.travels and not spec.batches
         self.replica = Replica(
             self.optimizer, self.parameters, spec, memory, context.rank, views=views, travels=travels
         )
@@ -118,21 +124,26 @@ class Exchange(ScriptOptimizer):
         self.loads = Loads(self, with_step=is_one_host and pace.averages_gradients and not self.replica.has_aliases)
 
     def serve(self) -> None:
-        """With process groups, stores this worker's parameters in shared memory if another worker waits for them."""
+        """Copies this worker's parameters to shared memory if another worker waits for them (NCCL or gloo only)."""
 
     def step_aside(self) -> None:
-        """With process groups, ends the all-reduce that other workers may have begun for the next step, and closes the
-        groups of dead workers. Call it before this worker waits while others may take steps without it, and when one of
-        them dies meanwhile."""
+        """Keeps other workers from blocking on this one while it is idle (NCCL or gloo only).
+
+        Joins any all-reduce that they may have started for the next step, and closes process groups with dead workers.
+        Call it before a wait during which other workers may take steps, and again if one of them dies meanwhile.
+        """
 
     def hand_over(self) -> None:
-        """With process groups, stores this worker's parameters in shared memory if another worker lacks them. Call it
-        before this worker leaves the run."""
+        """Prepares this worker to leave the run.
+
+        Makes its memory-mapped parameters private copies. With NCCL or gloo, copies them to shared memory if another
+        worker lacks them.
+        """
         if self.replica.mapped is not None:
             self.replica.mapped.detach()
 
     def know(self, exchanges: Sequence[Exchange]) -> None:
-        """Lets synchronous steps find deadlocks between ``exchanges``, which has an item for each optimizer."""
+        """Registers all wrapped optimizers of this worker, to detect deadlocks between their synchronous steps."""
         rounds = self.in_rounds
         if rounds is not None:
             rounds.exchanges = exchanges
@@ -140,18 +151,18 @@ class Exchange(ScriptOptimizer):
     # --- checkpoints ---
 
     def shared_values(self) -> Iterator[tuple[str, torch.Tensor]]:
-        """Yields each parameter's name and newest values (an alias), including changes by the script."""
+        """Yields each parameter's name and newest values (not a copy), including changes by the script."""
         is_own = self.in_rounds is not None and self.inner is None and self._pulled == self._newest
         values = [p.detach() for p in self.parameters] if is_own else self.replica.shared
         yield from zip((entry.name for entry in self.spec.table.entries), values, strict=True)
 
     def shared_state(self) -> Iterator[tuple[str, dict[str, Any]]]:
-        """Yields each parameter's name and its state (aliases) in the optimizer that updates the shared parameters."""
+        """Yields each parameter's name and its optimizer state, as views of shared memory."""
         for index, entry in enumerate(self.spec.table.entries):
             yield entry.name, self.memory.state.view(index)
 
     def newest(self) -> dict[str, torch.Tensor]:
-        """Returns aliases of the flat vectors that have this worker's newest parameters."""
+        """Returns this worker's newest parameters as flat vectors, which are views of shared memory."""
         return self.memory.params | self.memory.slots[self._context.rank].copy
 
     def fill(self, values: Sequence[torch.Tensor], states: Sequence[dict[str, torch.Tensor]]) -> None:
@@ -163,7 +174,7 @@ class Exchange(ScriptOptimizer):
                     self.stepped_by.state[parameter] = dict(state)
 
     def numbers(self) -> dict[str, int]:
-        """Returns counts of steps and loads for a checkpoint, which do not depend on the number of workers."""
+        """Returns the step and load counters to save in a checkpoint; a resume may use another number of workers."""
         return {
             "number": self.number // self._steps_per_round,
             "loads": self.memory.loads[0],
@@ -173,11 +184,11 @@ class Exchange(ScriptOptimizer):
 
     @property
     def _steps_per_round(self) -> int:
-        """Number of optimizer steps if each worker sends one gradient: 1 if these are averaged, else one for each."""
+        """Optimizer steps that one gradient from every worker causes: 1 if they are averaged, else one per worker."""
         return self._context.job.workers if self._pace.applies_on_arrival else 1
 
     def go_on_from(self, numbers: dict[str, int]) -> None:
-        """Sets the counts of steps and loads to a checkpoint's. Worker 0 calls it before workers send gradients."""
+        """Restores the step and load counters from a checkpoint. Worker 0 calls it before any gradient is sent."""
         with self._context.lock:
             self.memory.loads[0] = numbers["loads"]
             for worker in range(len(self.memory.clocks)):
@@ -212,19 +223,24 @@ class Exchange(ScriptOptimizer):
 
     def adopt(self, fd: int | None = None) -> None:
         """Copies the shared parameters to the script's. Every worker calls it after worker 0 has called ``publish``.
-        From then on the optimizer's state is in shared memory, unless workers take local steps. ``fd``: of the
-        memory, to map the parameters where that is possible."""
+
+        From then on the optimizer's state is in shared memory, unless workers take local steps. ``fd`` is the file
+        descriptor of the shared memory; with it, parameters are memory-mapped instead of copied where possible.
+        """
         self.meeting.refresh()
         self.replica.adopt(None if fd is None else self._map_privately(fd))
         self._pulled = self._newest
         self._share_state(self.replica.show_state)
 
     def _map_privately(self, fd: int) -> PrivatePages | None:
-        """Returns None if other processes may write to the shared parameters while the script reads its own."""
+        """Returns a copy-on-write mapping of the shared parameters, or None if that is impossible or unsafe.
+
+        It is unsafe if other processes may write to the shared parameters while the script reads them.
+        """
         job, span = self._context.job, span_of_parameters(self.spec)
         is_on_cpu = not self.spec.groups and all(parameter.is_cpu for parameter in self.parameters)
         if self.loads.with_step and is_on_cpu and job.stages == 1 and span[1] > span[0] and can_map():
-            with suppress(OSError):  # a limit of address space: copies need none
+            with suppress(OSError):  # mmap may hit an address-space limit; parameters are then copied
                 return PrivatePages(fd, span)
         return None
 
@@ -236,7 +252,7 @@ class Exchange(ScriptOptimizer):
         """
         self.loads.share_parameters()
         self.replica.check_unchanged()
-        if not self.spec.batches:  # else the gradients are stored already
+        if not self.spec.batches:  # with --batches-per-step, the gradients are in shared memory already
             self.was_finite, factor = self.pushing.write_gradient(
                 is_void=push.weight < 0, is_local=self.inner is not None
             )
@@ -260,15 +276,17 @@ class Exchange(ScriptOptimizer):
         return self._meet(self.inner.write_period()) if is_over else None
 
     def _write_edits(self, number: int) -> None:
-        """Stores parameters that the script itself has changed, to apply them with the gradient of this ``number``."""
+        """Stores the parameters that the script has modified, to be applied together with gradient ``number``."""
         if self.in_rounds is None or self._pulled is None:
             self.replica.write_edits(self._slot.edits, number)
             return
-        self._pull()  # else values that another worker has loaded since would look like the script's changes
+        # Copy first, or a checkpoint that another worker has loaded would look like changes by this script.
+        self._pull()
         if self.replica.write_edits(self._slot.edits, number):
             with self.lock:
                 is_newest = self._newest == self._pulled
-            if not is_newest:  # another worker has loaded values while this one compared its own with them
+            # The differences may come from a checkpoint that another worker loaded meanwhile: withdraw them.
+            if not is_newest:
                 self._slot.edits.publish(0)
 
     def push_period(self) -> Round | None:
@@ -288,7 +306,7 @@ class Exchange(ScriptOptimizer):
 
     @property
     def _newest(self) -> tuple[int, int]:
-        """(number of steps, number of loaded checkpoints) that are in the newest parameters for this worker."""
+        """The version of the newest parameters: (optimizer steps taken, checkpoints loaded)."""
         return self.meeting.version, 0 if self.loads.with_step else self.memory.loads[0]
 
     def _pull(self, *, has_stepped: bool = False) -> None:
@@ -311,7 +329,7 @@ class Exchange(ScriptOptimizer):
             self.optimizer.state.clear()
 
     def _warn(self, what_happens: str) -> None:
-        """Warns the user once that the script's own changes of parameters are lost. Only worker 0 sends the warning."""
+        """Warns once, on worker 0 only, that changes to parameters outside ``optimizer.step()`` are lost."""
         if not (self._has_warned or self._context.rank):
             self._has_warned = True
             text = warning(
@@ -339,7 +357,7 @@ class Exchange(ScriptOptimizer):
                 self.has_taken_edits = True
 
     def end_pass(self) -> None:
-        """Shares the script's own changes of parameters since the last step. Called at the end of an epoch."""
+        """At the end of an epoch, shares any parameters that the script has modified since the last step."""
         if self.inner is None and self._stepped_to == self.meeting.version:
             self.replica.write_edits(self._slot.edits_at_end, self._stepped_to)
 
@@ -357,8 +375,10 @@ class Exchange(ScriptOptimizer):
             self._pull()
 
     def take_edits(self, mask: bytes, values: Sequence[torch.Tensor], *, at_end: bool = False) -> None:
-        """Stores the parameters that a remote worker's script has changed, to apply them with the next gradient.
-        ``mask`` has a 1 for each changed parameter. ``at_end``: the epoch has ended, as in ``end_pass``."""
+        """Stores the parameters that a remote worker's script has modified, to apply them with the next gradient.
+
+        ``mask`` has a 1 for each modified parameter. ``at_end``: they were modified after the epoch's last step.
+        """
         edits, number = self._slot.edits, self.meeting.next_push
         if at_end:
             edits, number = self._slot.edits_at_end, self._stepped_to

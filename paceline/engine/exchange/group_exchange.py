@@ -34,13 +34,16 @@ from paceline.protocol.log import Entry
 def way_for(
     optimizer: optim.Optimizer, with_rows: set[int], context: Context, pace: Pace, count: Callable[[str], int]
 ) -> Way:
-    """Decides how this optimizer's gradients are averaged. ``with_rows``: ids of parameters whose gradients are sparse
-    rows. ``count``: returns how many different names the workers have passed to it. Raises ConfigError."""
+    """Chooses whether NCCL, gloo or shared memory averages this optimizer's gradients. Raises ConfigError.
+
+    ``with_rows``: ids of the parameters with sparse gradients. ``count``: a collective call that takes a string from
+    each worker (its GPU's UUID) and returns the number of distinct ones.
+    """
     if not pace.averages_gradients:
         return Way()
     parameters, job = [parameter for _, parameter in trained_by(optimizer)], context.job
-    # With a layout over several GPUs, other workers may divide the layers in another way. Then flat copies of gradients
-    # would differ.
+    # With --layout, workers may spread the layers over their GPUs differently. Their gradient buckets would then not
+    # match, so process groups are used only if there is a single worker.
     is_alone = job.workers == 1 and is_on_devices(parameter.device for parameter in parameters)
     obstacles = {
         "workers on several machines": context.pushing is not None,
@@ -53,7 +56,7 @@ def way_for(
 
 
 class GroupExchange(Exchange):
-    """One wrapped optimizer. Each worker has its own copy of the parameters and of the optimizer's state."""
+    """A wrapped optimizer whose gradients NCCL or gloo averages. Each worker has its own parameters and state."""
 
     def attach(self, memory: ExchangeMemory, segment: int, close: Close) -> None:
         super().attach(memory, segment, close)
@@ -77,17 +80,17 @@ class GroupExchange(Exchange):
         self.rounds.published()
 
     def adopt(self, fd: int | None = None) -> None:
-        """Copies the published parameters and state into the script's. Every worker calls it."""
+        """Copies worker 0's parameters and optimizer state from shared memory. Every worker calls it."""
         self.replica.adopt()
         self.device.load_stored()
         self.rounds.adopted()
 
     def push_and_pull(self, push: Push) -> Round:
-        """As in ``Exchange``. The script's gradients become the average."""
+        """All-reduces the gradients and steps the optimizer. Afterwards ``.grad`` holds the averaged gradient."""
         self.replica.check_unchanged()
-        self.device.write_edits(self.rounds.next_push)  # before ``is_finite`` waits for the device
+        self.device.write_edits(self.rounds.next_push)  # do this before ``is_finite``, which blocks on the GPU
         factor = self.device.take_factor()
-        if factor is None:  # else ``reduce_norm`` has checked the gradient
+        if factor is None:  # with a clipping factor, ``reduce_norm`` has already checked for NaN and infinity
             self._is_finite = self.device.is_finite()
         self.was_finite = push.weight < 0 or self._is_finite
         if not self.was_finite:
@@ -123,10 +126,10 @@ class GroupExchange(Exchange):
         self.rounds.join()
 
     def end_pass(self) -> None:
-        """Does nothing: the next step sends what the script has changed in its parameters."""
+        """Does nothing: parameters that the script has modified are broadcast in the next step."""
 
     def pull_again(self) -> None:
-        """Does nothing: this worker gets the newest values when it joins."""
+        """Does nothing: with process groups, a worker copies the newest parameters when it joins the run."""
 
     def show_shared_state(self) -> None:
         """Records that the user's optimizer already has the newest loaded state."""

@@ -1,4 +1,4 @@
-"""Interfaces of the parts that ``GroupRounds`` uses: the device, what is averaged during backward, process groups."""
+"""Interfaces that ``GroupRounds`` needs for an all-reduce step: gradients, overlap with backward, process groups."""
 
 from __future__ import annotations
 
@@ -11,24 +11,26 @@ class Device(Protocol):
 
     @property
     def early(self) -> EarlyAllReduce:
-        """What is averaged during backward."""
+        """The object that starts all-reduces during backward."""
 
     def read_masks(self, round_: int, members: tuple[int, ...]) -> None:
-        """Reads which parameters have a gradient on any of these workers. Afterwards they may change it."""
+        """Reads which parameters have a gradient on any of ``members``, before these workers overwrite their masks."""
 
     def average(self, round_: int, members: tuple[int, ...], share: float | None, add_up: Callable[[Any], Any]) -> None:
-        """Averages the gradients over these workers, and keeps the result beside the script's gradients. ``share``:
-        this worker's weight; None: the average was computed during backward. ``add_up`` replaces tensors by their sums
-        over the workers."""
+        """Averages the gradients over the workers ``members``, into buffers apart from the script's ``.grad``.
+
+        ``share`` is this worker's weight in the average; None if backward has already averaged the gradients.
+        ``add_up`` all-reduces a list of tensors in place.
+        """
 
     def expect(self, share: float, start: Callable[[Any], None]) -> None:
-        """Begins to average during the next backward pass: calls ``start`` with gradients times ``share``."""
+        """Makes the next backward pass call ``start`` on each full bucket of gradients, multiplied by ``share``."""
 
     def drop(self) -> None:
-        """Forgets the average. Collectives that have not ended may still write to it."""
+        """Discards the buffers of the averaged gradient, since unfinished all-reduces may still write to them."""
 
     def apply_average(self, round_: int, contributors: tuple[int, ...]) -> None:
-        """Updates this worker's parameters with the averaged gradient, if any worker's gradient may be applied."""
+        """Steps this worker's optimizer with the averaged gradient, unless all workers' gradients were dropped."""
 
     def norm_of_average(self, order: float) -> float:
         """Returns the norm of the averaged gradient."""
@@ -41,16 +43,16 @@ class Device(Protocol):
 
 
 class EarlyAllReduce(Protocol):
-    """Interface to what is averaged during backward."""
+    """Interface to the all-reduces of gradient buckets that start while backward still runs."""
 
     def is_final(self) -> bool:
-        """True if each gradient is what a single backward pass has computed."""
+        """True if each gradient comes from a single backward pass and was not modified since."""
 
     def has_started(self) -> bool:
-        """True if all collectives have begun."""
+        """True if the all-reduce of every gradient bucket has started."""
 
     def start_rest(self) -> None:
-        """Begins all other collectives, with any values."""
+        """Starts the all-reduce of the remaining buckets, filled or not, to match calls by the other workers."""
 
 
 class Groups(Protocol):
@@ -60,13 +62,16 @@ class Groups(Protocol):
         """True if this worker is in the process group of this name."""
 
     def get(self, members: tuple[int, ...], name: str, meet: Callable[[], bool]) -> Any:
-        """Returns the process group of this name, or forms it. ``meet`` waits for the members: False if one died."""
+        """Returns the process group ``name``, and creates it if needed.
+
+        ``meet`` is a barrier for all ``members`` before the creation; it returns False if one of them has died.
+        """
 
     def start(self, name: str, values: Any) -> None:
-        """Begins to add up ``values`` over the group's members."""
+        """Starts an all-reduce (sum) of ``values`` in the process group ``name``, and does not wait for it."""
 
     def sum(self, group: Any, values: Any, has_failed: Callable[[], bool]) -> Any:
-        """Adds up ``values`` over the group's members, and waits also for what ``start`` has begun."""
+        """All-reduces (sums) ``values`` in ``group``. Also waits for the all-reduces begun by ``start``."""
 
     def drop(self, name: str = "") -> None:
         """Closes the group of this name, or all, so that collectives still running in other workers fail."""

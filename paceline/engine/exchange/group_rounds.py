@@ -1,8 +1,8 @@
-"""Takes synchronous steps (*rounds*) whose gradients stay on the workers' devices: an all-reduce averages them.
+"""Takes synchronous steps (*rounds*) in which an all-reduce averages the gradients on the workers' devices.
 
-The board and the slots' headers decide who is in a round, as in ``round_exchange.py``. Then each contributor steps its
-own copy of the parameters. A worker that lacks the newest version (a new one, or one that had no data left) gets it
-from the shared memory, where another worker stores it on demand.
+Counters in shared memory decide which workers take part in a step, as in ``round_exchange.py``. Each of these workers
+updates its own copy of the parameters. A worker that lacks the newest parameters (it is new, or had no data left) reads
+them from shared memory, where another worker stores them on demand.
 
 The rules for a death in the middle of an all-reduce are in ``protocol/attempts.py``.
 """
@@ -35,25 +35,28 @@ from paceline.protocol.early_averages import Expected, is_average, is_told, may_
 from paceline.protocol.round_ends import Abandoned
 from paceline.protocol.rounds import LEFT, NORMS, Waiting, WaitOver
 
-_TRIES = 10  # failures in a row, without a death, that end the run
+_TRIES = 10  # the run ends if an all-reduce fails this many times in a row although no worker has died
 
 
 class GroupRounds(Rounds):
-    """Takes a worker's part in the synchronous steps of one optimizer. Process groups average its gradients."""
+    """Runs one worker's side of an optimizer's synchronous steps, with an NCCL or gloo all-reduce."""
 
     _joins_others = False
 
     def use(self, device: Device, groups: Groups) -> None:
         """Sets the objects that average gradients. Call it once, before all other methods."""
         self._device, self._groups = device, groups
-        self._averaged: tuple[int, tuple[int, ...]] | None = None  # round and workers of the last computed norm
-        self._failures = 0  # ``Attempt.failures`` of the process groups that this worker is in
-        self._expected: Expected | None = None  # what backward has begun, or may begin, to average
-        self._next: tuple[Expected, float] | None = None  # the same for the step after this one, this worker's share
-        # Process groups by name: for each of its workers, how often that had died when its process attached
+        # (step, ranks) for which the gradients were last averaged to compute their norm.
+        self._averaged: tuple[int, tuple[int, ...]] | None = None
+        self._failures = 0  # the run's count of failed all-reduces when this worker's process groups were created
+        # Process group and worker weights of the all-reduce that backward has started or may start.
+        self._expected: Expected | None = None
+        # (process group and worker weights expected in the next step, this worker's weight in the average).
+        self._next: tuple[Expected, float] | None = None
+        # Process group name -> {rank: number of earlier deaths at this rank}, which identifies the member processes.
         self._processes: dict[str, dict[int, int]] = {}
 
-    # --- a round ---
+    # --- one synchronous step ---
 
     def meet(self, push: Push) -> Round:
         memory, board, slot = self._memory, self._board, self._slot
@@ -75,11 +78,11 @@ class GroupRounds(Rounds):
         return Round(number, contributors, closed - pushed)
 
     def _needs_average(self, number: int, contributors: tuple[int, ...]) -> bool:
-        """False if no gradient may be applied, or if all contributors have averaged the gradients for a norm, and have
-        then clipped them by the same factor. All contributors get the same answer.
+        """True if step ``number`` needs an all-reduce of the gradients. All its workers get the same answer.
 
-        They wait for each other even without an average. Otherwise the first to continue could release other workers,
-        and a contributor that has not seen the round closed would wait for the released ones.
+        None is needed if all gradients are dropped, or if they were averaged for a norm and then clipped by the same
+        factor on all workers. The workers still wait for each other then. Otherwise the fastest could wake idle
+        workers, and a slower one that has not yet seen who is in this step would wait for those, too.
         """
         slots = [self._memory.slots[worker] for worker in contributors]
         if any(slot.has_edits(number) for slot in slots):
@@ -94,26 +97,29 @@ class GroupRounds(Rounds):
         )
 
     def _average(self, number: int, round_: int, close: Callable[[], WaitOver | Waiting]) -> tuple[int, ...]:
-        """Averages the gradients of the workers that ``close`` returns, and returns these workers. Tries again without
-        those that die meanwhile. Raises HostError if it fails again and again though nobody dies."""
+        """Averages the gradients of the workers that the callback ``close`` returns, and returns their ranks.
+
+        Retries without workers that die meanwhile. Raises HostError after repeated failures in which no worker dies.
+        """
         memory, board, rank = self._memory, self._board, self._rank
         tries, deaths, reason = 0, sum(board.deaths), ""
         while True:
             failures = memory.versions[0]
             members = board.wait(close).contributors
             if memory.versions[0] != failures:
-                continue  # who is in the round may have changed
+                continue  # an all-reduce has failed meanwhile, so the step's workers may have changed
             attempt = Attempt(number, failures, members)
             try:
                 self._try(attempt, round_)
                 is_done = True
-            except RuntimeError as error:  # torch's, if a peer has closed its connection
+            except RuntimeError as error:  # torch raises this if a peer has closed its connection
                 is_done = False
-                if not (isinstance(error, PeerLeft) and reason):  # else torch's earlier reason tells more
+                # An earlier error message from torch says more than PeerLeft does.
+                if not (isinstance(error, PeerLeft) and reason):
                     reason = _short(error)
             memory.stages[rank] = attempt.word(DONE if is_done else FAILED)
             if not is_done:
-                self._drop()  # so the collectives of the other members fail, too
+                self._drop()  # closing the groups makes the other workers' all-reduce fail, too
             board.ring(rank)
             if board.wait(lambda tried=attempt: has_succeeded(tried, memory.stages, self._lost_in(round_))):  # type: ignore[misc]
                 return members
@@ -121,7 +127,8 @@ class GroupRounds(Rounds):
             self._note_failure(attempt, round_)
             tries, deaths = (tries + 1, deaths) if sum(board.deaths) == deaths else (0, sum(board.deaths))
             what = f"worker {rank} could not average gradients with workers {members}"
-            if tries == 2:  # after the first failure, the launcher may not have noticed a death yet
+            # One failure is no reason to warn: a worker may have died without the launcher having noticed yet.
+            if tries == 2:
                 sys.stderr.write(f"paceline: {warning(f'{what}, and tries again', why=reason)}\n")
             if tries == _TRIES:
                 raise HostError(
@@ -133,7 +140,7 @@ class GroupRounds(Rounds):
     def _try(self, attempt: Attempt, round_: int) -> None:
         """Averages the gradients of the attempt's members. Raises RuntimeError if a collective fails."""
         memory, device, members = self._memory, self._device, attempt.members
-        if self._failures != attempt.failures:  # this worker may have waited while all-reduces of others failed
+        if self._failures != attempt.failures:  # an all-reduce has failed since the groups were created
             self._drop()
             self._failures = attempt.failures
         self.leave_dead()
@@ -148,19 +155,21 @@ class GroupRounds(Rounds):
         device.read_masks(round_, members)
         expected, self._expected = self._expected, None
         is_averaged = expected is not None and is_average(expected, came, round_, words)
-        if expected is not None and not is_averaged:  # its members have started all collectives, so these end
+        # The all-reduces started during backward are of no use, but must finish. All members have started them.
+        if expected is not None and not is_averaged:
             begun = expected.group
             group = self._groups.get((), begun, lambda: False)
             self._groups.sum(group, [], lambda: self._has_lost(begun) or self._has_failed(attempt, round_))
         is_step = attempt.number == number_of_push(round_)
         if not is_step or self._needs_average(round_, members):
             device.average(round_, members, None if is_averaged else share, add_up)
-        # Decided before this worker publishes DONE. After that, the others may begin another step.
+        # Decide now whether the next backward may start all-reduces: once this worker reports success, the other
+        # workers may begin the next step and change the shared state.
         may_begin = is_step and None not in shares and self._groups.has(name) and may_expect(round_, words)
         self._next = (came, share) if may_begin else None
 
     def _sum(self, attempt: Attempt, round_: int, name: str, values: Any) -> Any:
-        """Adds up ``values`` over the attempt's members. Raises RuntimeError if that fails."""
+        """All-reduces (sums) ``values`` over the attempt's workers. Raises RuntimeError if that fails."""
         group = self._groups.get(attempt.members, name, lambda: self._come_together(attempt, round_))
         return self._groups.sum(group, values, lambda: self._has_failed(attempt, round_))
 
@@ -168,13 +177,16 @@ class GroupRounds(Rounds):
         return has_succeeded(attempt, self._memory.stages, self._lost_in(round_)) is False
 
     def leave_groups(self) -> None:
-        """Called when an exchange with more parameters replaces this one."""
+        """Closes all process groups. Called when the optimizer is wrapped anew because it has more parameters."""
         self._device.early.start_rest()
         self._groups.drop()
 
     def leave_dead(self) -> None:
-        """Closes the process groups of workers that have died or left the run. Call it before this worker averages, and
-        while it waits between two steps: where NCCL closes a group, the other members may wait for this one."""
+        """Closes the process groups that include a worker that has died or left the run.
+
+        Call it before each all-reduce, and while waiting between two steps: when NCCL closes a group on one worker, it
+        may block until the other members close it, too.
+        """
         for name in [name for name in self._processes if self._has_lost(name)]:
             del self._processes[name]
             self._groups.drop(name)
@@ -194,22 +206,28 @@ class GroupRounds(Rounds):
         self._averaged = self._expected = None
 
     def _tell_early(self, round_: int) -> None:
-        """Publishes what is averaged already. Call it before this worker announces its gradient for a norm or step."""
+        """Tells the other workers whether this worker's all-reduces from backward are complete and still valid.
+
+        Call it before this worker announces its gradient for a norm or a step.
+        """
         early, words = self._device.early, self._memory.early
         if not is_told(words[self._rank], round_):
             words[self._rank] = word(round_, is_final=early.is_final(), has_started=early.has_started())
-            # Else a GPU may block another worker until this collective ends, while this worker waits for that one.
+            # Start the remaining all-reduces now. Otherwise another worker's GPU may block on them while this worker
+            # waits for that worker.
             early.start_rest()
 
     def _expect_next(self) -> None:
-        """Lets the next backward pass begin to average, if the next step may be like this one."""
+        """Lets the next backward pass start all-reduces, if the next step is expected to have the same workers."""
         if self._next is not None:
             self._expected, share = self._next
             self._device.expect(share, partial(self._groups.start, self._expected.group))
 
     def _lost_in(self, round_: int) -> Callable[[int], bool]:
-        """Returns a function that is True for a worker whose process in this round has died, even if another process
-        has taken its place."""
+        """Returns a function that tells whether the process that a rank had in step ``round_`` has died.
+
+        The answer stays True after a new process has taken over the rank.
+        """
         board, memory = self._board, self._memory
         return lambda worker: board.deaths[worker] > memory.attached[worker] or memory.since[worker] > round_
 
@@ -220,7 +238,7 @@ class GroupRounds(Rounds):
         return self._board.wait(lambda: may_form(attempt, self._memory.stages, self._lost_in(round_)))
 
     def _note_failure(self, attempt: Attempt, round_: int) -> None:
-        """Counts a failed attempt, and withdraws what dead members had pushed, unless another worker has done that."""
+        """Counts a failed all-reduce and withdraws dead workers' gradients, unless another worker has done so."""
         is_lost = self._lost_in(round_)
         with self._lock:
             if self._memory.versions[0] == attempt.failures:
@@ -231,7 +249,7 @@ class GroupRounds(Rounds):
                 self._board.alarm()  # wakes the workers, which may now clean up after the dead ones
 
     def _withdraw(self, worker: int, number: int) -> None:
-        """Undoes what a dead worker has pushed or asked for in round ``number``: its gradient died with it."""
+        """Withdraws a dead worker's gradient and norm request from step ``number``: the gradient died with it."""
         memory = self._memory
         if memory.pushed[worker] >= number:
             memory.pushed[worker] = memory.slots[worker].withdraw(number)
@@ -242,17 +260,17 @@ class GroupRounds(Rounds):
         return True if self.number >= number else super()._is_over(number)
 
     def _complete(self, number: int, contributors: tuple[int, ...]) -> None:
-        """Undoes a round whose workers have all died: their gradients are lost. Call it under the run's lock."""
+        """Cancels a step whose workers have all died, since their gradients are lost. Call it under the run's lock."""
         is_lost = self._lost_in(number)
         for worker in range(self._board.width):
             if is_lost(worker):
                 self._withdraw(worker, number)
-        self._memory.versions[0] += 1  # counts a failure, to tell the repeated round from this one
+        self._memory.versions[0] += 1  # count a failure, so that the retry of this step differs from this attempt
 
     # --- clipping ---
 
     def reduce_norm(self, chosen: bytes, order: float, weight: float) -> float:
-        """As in ``Rounds``. The optimizer step reuses the averaged gradient, unless a worker has died since."""
+        """Returns the norm of the averaged gradient. The next step reuses that average, unless a worker dies."""
         memory, rank = self._memory, self._rank
         round_ = self.number + 1
         number = max(memory.asked[rank], round_ * NORMS) + 1
@@ -279,8 +297,10 @@ class GroupRounds(Rounds):
         self._board.ring(self._rank)
 
     def serve(self) -> None:
-        """Stores this worker's parameters for others if one of them waits for that. Call it between two steps, or while
-        this worker waits."""
+        """Copies this worker's parameters to shared memory if another worker waits for them.
+
+        Call it between two steps, or while this worker waits.
+        """
         if self._memory.versions[2] > self._memory.versions[1] and self.version + 1 >= self._memory.versions[2]:
             self.store()
 
@@ -288,7 +308,7 @@ class GroupRounds(Rounds):
         """Copies this worker's parameters to shared memory, unless they or newer ones are there already."""
         with self._lock:
             if self._memory.versions[1] <= self.version:
-                self._memory.versions[1] = 0  # 0: incomplete, in case this process is killed while it copies
+                self._memory.versions[1] = 0  # marks the copy as incomplete, in case this process is killed
                 self._device.store()
                 self._memory.versions[1] = self.version + 1
                 self._board.ring(self._board.common)
@@ -296,7 +316,7 @@ class GroupRounds(Rounds):
     def hand_over(self) -> None:
         """Copies the parameters to shared memory if a worker lacks them. Call it before this worker leaves the run."""
         memory, version = self._memory, self.version
-        self._device.early.start_rest()  # others may have begun, and would wait for ever
+        self._device.early.start_rest()  # other workers may have started these all-reduces and would hang
         if any(memory.held[worker] <= version > memory.pushed[worker] for worker in self._staying()):
             self.store()
 
@@ -321,7 +341,7 @@ class GroupRounds(Rounds):
                     return
                 memory.versions[2] = max(memory.versions[2], wanted)
                 board.alarm()
-            board.ring(self._rank)  # also wakes a worker that missed the alarm, as it was about to wait
+            board.ring(self._rank)  # also wakes a worker that was just going to sleep and missed ``alarm()``
             if not board.wait(lambda: self._is_stored(self.number + 1)):
                 raise HostError(
                     "the newest parameters are lost",
@@ -344,12 +364,16 @@ class GroupRounds(Rounds):
         self._fetch()
 
     def share_checkpoint(self, loads: int, write: Callable[[], None]) -> None:
-        """As in ``Rounds``. First waits until all workers have finished the last step: they may still have to copy what
-        an earlier load has stored."""
+        """Shares a checkpoint that the script has loaded: calls ``write`` if no other worker has shared it.
+
+        First waits until all workers have finished the last step: they may still have to read an earlier checkpoint
+        from shared memory.
+        """
         self._board.wait(lambda: self._all_have(self.number))
 
         def replace() -> None:
-            self._memory.versions[1] = 0  # 0: incomplete, since other values in shared memory may be older
+            # Marks the shared copy as incomplete: ``write`` replaces only the parameters or only the optimizer state.
+            self._memory.versions[1] = 0
             write()
 
         super().share_checkpoint(loads, replace)

@@ -23,7 +23,7 @@ class Loads:
     def __init__(self, exchange: Exchange, *, with_step: bool) -> None:
         self._exchange, self.with_step = exchange, with_step
         self.count = 0  # how often the script has loaded parameters or optimizer state
-        self._waiting = 0  # value of ``count`` when the script loaded parameters that are not shared yet; 0: none
+        self._waiting = 0  # sequence number of the load whose parameters are not shared yet; 0 if there is none
 
     def _is_shared(self, *, state: bool) -> bool:
         """Returns False for optimizer state at ``--pace local``, where each worker has its own optimizer."""
@@ -70,7 +70,7 @@ class Loads:
             exchange.show_shared_state()
 
     def keep_newest(self, *, state: bool) -> None:
-        """Replaces what the script has loaded by the run's values. Called in a worker that joined during training."""
+        """Overwrites what the script has loaded with the run's current values, in a worker that joined mid-run."""
         if not self._is_shared(state=state):
             return
         if state or not self.with_step:

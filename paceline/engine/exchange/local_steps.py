@@ -1,4 +1,4 @@
-"""Takes H local steps between two exchanges with the other workers, for ``--pace local:H`` and ``async:H``.
+"""Takes H local optimizer steps between two synchronizations, for ``--pace local:H`` and ``async:H``.
 
 A worker updates its own copy of the parameters with its own optimizer. Then it sends the difference to the shared
 parameters (local: Stich 2019, Douillard et al. 2023), or the sum of its gradients (async: Downpour, Dean et al. 2012).
@@ -13,12 +13,15 @@ from paceline.engine.exchange.meeting import GO_ON, Push
 from paceline.engine.exchange.replica import Replica
 from paceline.paces import Pace
 
-_LOOKS = 100  # number of local steps in which to check whether the script itself changes parameters
+_LOOKS = 100  # only this many first local steps check whether the script modifies parameters between steps
 
 
 class Inner:
-    """Takes local steps. After ``every`` steps, writes their result: with ``sums``, the sum of the gradients, else the
-    shared parameters minus the worker's own. ``doublings``: how many times ``every`` is doubled."""
+    """Takes local optimizer steps, and writes their result for the other workers once in ``every`` steps.
+
+    With ``sums``, the result is the sum of the gradients; otherwise it is the shared parameters minus the worker's own.
+    The interval grows to ``every * 2**doublings`` when the attribute ``doublings`` is raised.
+    """
 
     def __init__(self, replica: Replica, every: int, *, sums: bool) -> None:
         self._replica, self._every, self._sums = replica, every, sums
@@ -29,7 +32,8 @@ class Inner:
         self.steps = 0
         self._looks = _LOOKS if sums else 0  # steps left in which to check whether the script changes parameters
         self._fingerprint: list[float] | None = None  # norms of the parameters after the last local step
-        self.has_lost_edits = False  # True if the script itself has changed parameters: such changes are not sent
+        # True if the script has modified parameters between steps; such changes are never sent.
+        self.has_lost_edits = False
 
     def step_locally(self, push: Push) -> bool:
         """Takes one local step. Returns True if the result must be sent now. A negative ``push.weight`` means that the
@@ -54,7 +58,7 @@ class Inner:
         self._fingerprint = self._replica.fingerprint() if self._looks else None
 
     def write_period(self) -> Push:
-        """Writes the result of the local steps into the worker's slot, and returns what to send with it."""
+        """Writes the result of the local steps to shared memory, and returns its metadata (weight, loss, steps)."""
         if not self._sums:
             self._replica.write_difference()
         push = Push(-1.0 if self._void else self._weight, self._loss, self._then, self.steps, self._place)
@@ -65,7 +69,7 @@ class Inner:
         self._void, self._weight, self._loss, self._then, self.steps = True, 0.0, (0.0, 0.0), GO_ON, 0
 
     def brought(self) -> bool:
-        """Returns whether the sum has any gradients, and makes the next local step begin a new sum."""
+        """Starts a new sum of gradients. Returns True if the previous sum included any gradient."""
         was, self._void = not self._void, True
         return was
 

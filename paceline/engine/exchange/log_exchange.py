@@ -24,7 +24,10 @@ Close = Callable[[Entry], None]  # called under the run's lock for each new log 
 
 
 class Arrivals(Meeting):
-    """A worker's access to the log of one optimizer. ``applier`` applies log entries; None if servers do this."""
+    """Appends a worker's gradients to the shared log that orders one optimizer's asynchronous updates.
+
+    The attribute ``applier`` applies log entries to the parameters; it is None if parameter servers do that.
+    """
 
     def __init__(
         self, spec: Spec, memory: ExchangeMemory, pace: Pace, board: Board, lock: Lock, rank: int, close: Close
@@ -32,10 +35,11 @@ class Arrivals(Meeting):
         super().__init__(memory, board, lock, rank)
         self._spec, self._log, self._close = spec, memory.log, close
         self._quorum = pace.quorum
-        self._bound = pace.bound  # may be doubled during the run (``Board.doublings``)
+        # Steps that a worker may be ahead of the slowest at --pace bounded; it may be doubled during the run.
+        self._bound = pace.bound
         self._version = 0  # number of optimizer steps that this worker's copy of the parameters includes
         self._unfinished: Entry | None = None
-        self._last_fate = 0  # number of the last log entry that has this worker among its members
+        self._last_fate = 0  # number of the last log entry that was appended for this worker
         self.applier: Applier | None = None
         assert lock.journal is not None
         lock.journal.publish.append(self._publish)
@@ -60,7 +64,7 @@ class Arrivals(Meeting):
         return self._memory.pushed[self._rank] + 1
 
     def meet(self, push: Push) -> Round:
-        """Sends the gradient in this worker's slot, and returns when the worker has the new parameters.
+        """Sends the gradient that this worker has written to shared memory, and waits for the new parameters.
 
         At ``--pace quorum``, waits until K workers, or all with data, have sent a gradient. At ``bounded``, waits while
         this worker is too many steps ahead. Raises Aborted if the run is stopped.
@@ -100,8 +104,10 @@ class Arrivals(Meeting):
         return Round(entry.version, entry.members, waited, staleness)
 
     def push(self) -> None:
-        """Appends the gradient in this worker's slot to the log, and does not wait for parameter servers. Call
-        ``await_applied`` before you write to the slot again."""
+        """Appends this worker's gradient to the update log, and does not wait for parameter servers.
+
+        Call ``await_applied`` before writing the next gradient to shared memory.
+        """
         self._slot.write_header(self._memory.pushed[self._rank] + 1, 1.0, (0.0, 0.0), GO_ON)
         self._memory.pushed[self._rank] += 1
         with self._lock:
@@ -155,7 +161,7 @@ class Arrivals(Meeting):
         self._board.ring(self._rank)
 
     def go_on_from(self, number: int) -> None:
-        """Continues from a checkpoint's step ``number``. Call it under the run's lock, before any gradient is sent."""
+        """Resumes the step count at ``number``. Call it under the run's lock, before any gradient is sent."""
         self._log.go_on_from(number)
 
     def bury(self, worker: int, deaths: int) -> None:
@@ -198,7 +204,7 @@ class Arrivals(Meeting):
         """Returns the log entry that includes this worker's gradient. Appends that entry if enough workers have sent
         gradients. Returns None if training has ended."""
         board, log = self._board, self._log
-        # ``number`` is written last. So if it is new, the other fields are complete.
+        # An entry's ``number`` is written last, so a new number means that its other fields are complete.
         if self._last_fate < log.fate(self._rank).number <= log.seen:
             fate = log.fate(self._rank)
             self._last_fate = fate.number
@@ -263,7 +269,7 @@ class Arrivals(Meeting):
             entry = self._log.entry(number)
             if not self._is_orphan(entry):
                 return
-            # Skip an entry that loads or saves a checkpoint: only the dead worker had the data for this.
+            # Skip an entry that loads or saves a checkpoint: only the dead worker could have done that.
             if entry.kind in (LOAD, SAVE):
                 self._memory.applied[part] = number
             else:
@@ -285,7 +291,7 @@ class Arrivals(Meeting):
         return waited
 
     def _ahead(self) -> Waiting | None:
-        """At ``--pace bounded``, returns what this worker waits for if it is too many steps ahead; else None."""
+        """At ``--pace bounded``, returns a ``Waiting`` while this worker is too many steps ahead; else None."""
         if self._bound is None:
             return None
         return within_bound(self._rank, self._bound << self._board.doublings, self._memory.clocks, self._board)

@@ -1,8 +1,8 @@
-"""Lets a script's parameters be a private mapping of the shared ones, so that no step copies them back.
+"""Makes a script's parameters a copy-on-write mapping of the shared ones, so that steps need not copy them back.
 
-This is right only while no other process writes to the shared parameters as the script runs: at ``--pace sync`` on one
-machine, for a worker that steps wait for. Until its first step, when it leaves, and before the process forks, the
-parameters are *detached*: every page is a copy.
+This is safe only while no other process writes to the shared parameters as the script runs: at ``--pace sync`` on one
+machine, for a worker that takes part in every step. Before its first step, when it leaves, and before the process
+forks, the parameters are *detached*: every page is a private copy.
 """
 
 from __future__ import annotations
@@ -25,8 +25,11 @@ from paceline.params.table import DTYPES, TensorTable, memcmp
 
 
 class MappedParameters:
-    """Moves ``parameters`` into ``pages``, the mapping of ``shared``. Leaves those alone that have another tensor in
-    their memory, since this would not follow. Call ``pull`` next."""
+    """Moves ``parameters`` into ``pages``, a copy-on-write mapping of the shared memory ``shared``.
+
+    Skips parameters that share their storage with another tensor, which would be left behind in the old storage. Call
+    ``pull`` next.
+    """
 
     def __init__(
         self, pages: PrivatePages, shared: Memory, table: TensorTable, parameters: Sequence[nn.Parameter]
@@ -34,7 +37,8 @@ class MappedParameters:
         self._pages, self._parameters = pages, parameters
         self._own, self._shared = address(pages.memory), address(shared)
         self._spans: dict[int, Span] = {}  # index of a mapped parameter -> its bytes in the mapping
-        self._edited: list[int] | None = None  # the result of ``find_edits``; None once the script may have run again
+        # Indices of the parameters that the script has modified; None if they must be compared again.
+        self._edited: list[int] | None = None
         starts = table.offsets_bytes()
         for index, (entry, parameter) in enumerate(zip(table.entries, parameters, strict=True)):
             if entry.size and _is_alone_in_memory(parameter):
@@ -50,8 +54,7 @@ class MappedParameters:
         return index in self._spans
 
     def find_moved(self) -> list[int]:
-        """Returns the parameters that the script has given other memory, as by ``parameter.data = ...``. They are no
-        longer mapped."""
+        """Returns the indices of parameters whose storage the script has replaced, and stops tracking them."""
         own, parameters = self._own, self._parameters
         moved = [index for index, span in self._spans.items() if parameters[index].data_ptr() != own + span[0]]
         for index in moved:
@@ -59,7 +62,7 @@ class MappedParameters:
         return moved
 
     def find_edits(self) -> list[int]:
-        """Returns the mapped parameters that differ from the shared ones. Compares only written pages."""
+        """Returns the indices of mapped parameters that differ from the shared ones. Compares only written pages."""
         written = self._pages.written()
         spans = self._spans.items() if written else ()
         self._edited = [index for index, span in spans if self._differs(span, written)]
@@ -72,9 +75,12 @@ class MappedParameters:
         )
 
     def pull(self, *, has_stepped: bool) -> None:
-        """Gives all written pages the shared values. ``has_stepped``: this worker has just taken part in a step, so
-        pages may follow the shared memory again. Those of edited parameters stay copies: the script will probably edit
-        them again, and a page fault takes several times as long as a copy."""
+        """Resets all privately copied pages to the values of the shared parameters.
+
+        If this worker has just taken part in a step (``has_stepped``), drops the private copies, so that the pages show
+        the shared memory again. Parameters that the script has modified keep their copies: the script will probably
+        modify them again, and a page fault takes several times as long as a copy.
+        """
         if has_stepped and self._edited is not None and (written := self._pages.written()):
             self._pages.drop(
                 self._pages.without(written, (self._spans[index] for index in self._edited if index in self))
@@ -82,14 +88,15 @@ class MappedParameters:
         self._edited = None
         for start, stop in self._pages.written():
             ctypes.memmove(self._own + start, self._shared + start, stop - start)
-        increment_version([self._parameters[index] for index in self._spans])  # as a step in place does, for autograd
+        # Bump ``_version`` as an in-place optimizer step would, so that autograd notices the change.
+        increment_version([self._parameters[index] for index in self._spans])
 
     def detach(self) -> None:
         self._pages.detach()
 
 
 def can_map() -> bool:
-    """False with a kernel that lacks something, or a PyTorch that does not count a storage's tensors, such as 2.6."""
+    """True if the kernel and PyTorch support mapped parameters. PyTorch 2.6 cannot count a storage's users."""
     return hasattr(torch._C, "_storage_Use_Count") and private_pages.are_possible()
 
 
@@ -99,7 +106,8 @@ def _is_alone_in_memory(parameter: nn.Parameter) -> bool:
     storage = parameter.untyped_storage()
     users: int = torch._C._storage_Use_Count(storage._cdata)
     is_whole = storage.nbytes() == parameter.numel() * parameter.element_size()
-    # Memory that cannot be resized belongs to a file or to numpy. The two users are the parameter and ``storage``.
+    # A storage that cannot be resized belongs to a file or to numpy. The use count is 2 if only the parameter and the
+    # variable ``storage`` refer to it.
     return users == 2 and is_whole and (storage.resizable() or _is_mapped(parameter)) and not storage.is_shared()
 
 
@@ -111,15 +119,15 @@ _of_process = WeakValueDictionary[int, MappedParameters]()
 
 
 def _living() -> list[MappedParameters]:
-    """Copies the references in one call, since another thread may add a mapping meanwhile."""
+    """Returns this process's live mappings. Takes a snapshot, since another thread may add one meanwhile."""
     return [one for reference in _of_process.valuerefs() if (one := reference()) is not None]
 
 
 def _detach_all() -> None:
-    """A forked process must keep the values that the parameters had, for example to save them."""
+    """Makes all mapped parameters private copies before a fork, so that later steps do not change the child's."""
     for one in _living():
         one.detach()
 
 
-if hasattr(os, "register_at_fork"):  # Windows has none
+if hasattr(os, "register_at_fork"):  # not available on Windows
     os.register_at_fork(before=_detach_all)

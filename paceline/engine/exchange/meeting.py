@@ -46,7 +46,10 @@ class Round:
 
 
 class Meeting:
-    """Base class of ``Rounds`` (synchronous steps) and ``Arrivals`` (a log). Methods for only one do nothing here."""
+    """Base class for the two ways to send gradients: synchronous steps (``Rounds``) or an update log (``Arrivals``).
+
+    Methods that only one subclass needs do nothing here.
+    """
 
     taken = 0  # number of the last log entry that this worker's copy of the parameters includes; 0 without a log
 
@@ -74,7 +77,7 @@ class Meeting:
         return True
 
     def level(self) -> None:
-        """Sets all workers' counts of steps to the highest, so that none waits. Call it under the run's lock."""
+        """Raises all workers' step counts to the highest, so that none is ahead. Call it under the run's lock."""
 
     def catch_up(self) -> None:
         """Raises this worker's count of steps to the lowest count of the other workers. Call it after a wait in which

@@ -1,4 +1,4 @@
-"""Finds buffers that a model writes part by part, such as a queue of keys (MoCo) or a memory bank.
+"""Detects buffers of which a step overwrites only some values, such as a queue of keys (MoCo) or a memory bank.
 
 Such buffers must not be averaged over workers, unlike running statistics. A batch changes all values of a running
 statistic, but only some values of a queue.
@@ -29,7 +29,7 @@ class PartlyWritten:
         self.is_known = False
 
     def look(self, buffer: torch.Tensor) -> bool:
-        """Returns True once, when the buffer turns out to be written part by part. Called after each step."""
+        """Returns True once, when it finds that steps overwrite only part of the buffer. Called after each step."""
         version = (id(buffer), buffer._version)
         if self.is_known or version == self._version:
             return False

@@ -1,4 +1,4 @@
-"""Forms torch's process groups among the workers of a round, averages in them, and closes them.
+"""Creates ``torch.distributed`` process groups for the workers of a step, all-reduces in them, and closes them.
 
 gloo works on the CPU: when a worker dies its connections close, and the collectives of the others raise an error. NCCL
 works between GPUs: a collective with a dead worker never ends, so the others abort it when they learn of the death.
@@ -22,22 +22,23 @@ import torch
 
 from paceline.errors import ConfigError
 
-distributed: Any = torch.distributed  # its stubs lack some of the names used here
-_left: list[_Group] = []  # groups that were left before their collectives had ended
+distributed: Any = torch.distributed  # typed as Any because torch's type stubs lack some of the names used here
+_left: list[_Group] = []  # closed gloo groups, kept alive until their pending collectives end
 BACKENDS = ("gloo", "nccl")
 _FORM_S = 10.0
-_NCCL_S = 30  # time limit to form NCCL's groups: on its first use, it loads its kernels
-_HANG_S = 60  # a worker whose NCCL takes longer to form or to close a group ends itself
-_COLLECTIVE_S = 1800.0  # time limit of gloo's collectives: they have no abort, and a dead member may never answer
+_NCCL_S = 30  # time limit in seconds to create an NCCL group; long, since NCCL first loads its kernels
+_HANG_S = 60  # a worker kills itself if NCCL takes more seconds than this to create or close a group
+# Time limit in seconds for gloo's collectives: they cannot be aborted, and a dead worker may never answer.
+_COLLECTIVE_S = 1800.0
 _ALIVE_S = 0.1  # seconds between two checks whether another worker has died, while gloo averages
 _LOOK_S = 50e-6  # seconds between two checks whether an NCCL collective is done
-# Read by torch 2.13 and NCCL 2.30 when they form a group. A value that the user has set is kept.
+# Environment variables that torch 2.13 and NCCL 2.30 read when they create a group. The user's own values win.
 _NCCL_VARIABLES = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # else torch ends the whole process when a collective fails
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",  # else a thread of torch reads the group's file every second
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",  # else closing a group takes a minute after an error
     "TORCH_NCCL_NONBLOCKING_TIMEOUT": str(_NCCL_S),
-    "NCCL_SOCKET_IFNAME": "lo",  # the members are on this machine
+    "NCCL_SOCKET_IFNAME": "lo",  # use loopback: all workers of a group are on this machine
     "NCCL_LAUNCH_ORDER_IMPLICIT": "1",  # else kernels of two groups, for two optimizers, may wait for each other
 }
 
@@ -46,17 +47,20 @@ class Way(NamedTuple):
     """How the gradients of an optimizer are averaged."""
 
     groups: str = ""  # backend of the process groups that average them; "" for shared memory
-    reason: str = ""  # why not by NCCL, such as "no NCCL: 1 GPU for 2 workers"; "" if nobody expects it
+    reason: str = ""  # why NCCL is not used, such as "no NCCL: 1 GPU for 2 workers"; "" if there is nothing to explain
 
 
 def way_of(parameters: Sequence[torch.Tensor], workers: int, count: Callable[[str], int], obstacle: str = "") -> Way:
-    """Decides how the gradients of these parameters are averaged. ``count``: returns how many different names the
-    workers have passed to it. ``obstacle``: what rules out process groups, or "". Raises ConfigError."""
+    """Chooses whether NCCL, gloo or shared memory averages the gradients of these parameters. Raises ConfigError.
+
+    ``count``: a collective call that takes a string from each worker (its GPU's UUID) and returns the number of
+    distinct ones. ``obstacle``: a reason why process groups cannot be used, or "".
+    """
     on_gpu = [parameter for parameter in parameters if parameter.is_cuda]
     gpus = len(on_gpu[:1])
     may_use_nccl = workers > 1 and not obstacle and os.environ.get("PACELINE_GROUPS", "") in ("", "nccl")
-    if may_use_nccl and torch.cuda.device_count():  # on all workers, also on one that uses the CPU
-        # Each may see only its own GPU, or all may use the first one.
+    if may_use_nccl and torch.cuda.device_count():  # ``count`` is collective, so workers on the CPU call it, too
+        # Count distinct GPUs by UUID: each worker may see only its own GPU, or all workers may use the first one.
         gpus = count(str(torch.cuda.get_device_properties(on_gpu[0].device).uuid) if on_gpu else "")
     if on_gpu and len(on_gpu) < len(parameters):
         obstacle = obstacle or "some parameters are on the CPU"
@@ -64,10 +68,10 @@ def way_of(parameters: Sequence[torch.Tensor], workers: int, count: Callable[[st
 
 
 def choose_way(workers: int, gpus: int, obstacle: str = "") -> Way:
-    """As ``way_of``, for a model on ``gpus`` GPUs; 0: on the CPU.
+    """Chooses NCCL, gloo or shared memory for ``workers`` workers on ``gpus`` GPUs (0: the model is on the CPU).
 
-    The variable PACELINE_GROUPS decides: gloo, nccl or off. Without it, NCCL is used if each worker has a GPU of its
-    own.
+    The environment variable PACELINE_GROUPS decides: gloo, nccl or off. Without it, NCCL is used if each worker has a
+    GPU of its own.
     """
     asked = os.environ.get("PACELINE_GROUPS", "")
     if asked not in ("", "off", *BACKENDS):
@@ -78,7 +82,8 @@ def choose_way(workers: int, gpus: int, obstacle: str = "") -> Way:
         return Way()
     if asked == "off":
         obstacle = "PACELINE_GROUPS=off"
-    may_share = asked == "nccl" and gpus and os.environ.get("NCCL_MULTI_RANK_GPU_ENABLE") == "1"  # since NCCL 2.30
+    # NCCL 2.30 and later can run several ranks on one GPU if this variable is set.
+    may_share = asked == "nccl" and gpus and os.environ.get("NCCL_MULTI_RANK_GPU_ENABLE") == "1"
     if not obstacle and asked != "gloo" and workers > gpus and not may_share:
         if asked == "nccl":
             raise ConfigError(
@@ -96,7 +101,7 @@ class _Group:
     def __init__(self, formed: Any) -> None:
         self.formed = formed
         self.works: list[Any] = []  # collectives that were started, and not waited for
-        self.is_used = False  # NCCL connects the members of a group in their first collective
+        self.is_used = False  # True after the first collective, in which NCCL connects the group's members
 
     def start(self, tensors: Iterable[torch.Tensor]) -> None:
         for tensor in tensors:
@@ -109,7 +114,7 @@ class _Group:
 
 
 class PeerLeft(RuntimeError):
-    """A member has died, or has given up, before it formed the group."""
+    """Raised if another worker has died or failed before the process group was created."""
 
 
 class ProcessGroups:
@@ -119,14 +124,16 @@ class ProcessGroups:
         self._backend, self._path, self._rank = backend, path, rank
         self._groups: dict[str, _Group] = {}
         self._device: Any = None
-        self._files: dict[str, Path] = {}  # through which the members of a group connect
+        self._files: dict[str, Path] = {}  # group name -> its rendezvous file (``FileStore``)
 
     def has(self, name: str) -> bool:
         return name in self._groups
 
     def get(self, members: tuple[int, ...], name: str, meet: Callable[[], bool]) -> _Group:
-        """Returns the group of this name. Forms it if there is none yet, after ``meet`` has returned True: all members
-        must form it at the same time. Raises RuntimeError."""
+        """Returns the process group ``name``, and creates it if needed. Raises RuntimeError.
+
+        ``meet`` is a barrier for all ``members`` before the creation; it returns False if one of them has died.
+        """
         if name not in self._groups:
             if not meet():
                 raise PeerLeft("a worker has died before the process group was formed")
@@ -150,11 +157,11 @@ class ProcessGroups:
         for name, value in _NCCL_VARIABLES.items():
             os.environ.setdefault(name, value)
         options = distributed.ProcessGroupNCCL.Options()
-        # Then torch gives up waiting for a member that dies while the group is formed. Older versions may hang in this
-        # mode: two of their threads ask NCCL for errors at the same time (pytorch#169484).
+        # In non-blocking mode, torch stops waiting for a worker that dies while the group is created. Older versions
+        # may hang in this mode: two of their threads ask NCCL for errors at the same time (pytorch#169484).
         if torch.__version__ >= "2.11":
             options.config.blocking = 0
-        options._timeout = timedelta(days=1)  # aborted instead, when a member dies
+        options._timeout = timedelta(days=1)  # in effect no timeout: the group is aborted when a worker dies
         return distributed.ProcessGroupNCCL(store, rank, size, options)
 
     def start(self, name: str, tensor: torch.Tensor) -> None:
@@ -162,8 +169,7 @@ class ProcessGroups:
         self._groups[name].start([tensor])
 
     def sum(self, group: _Group, tensors: Sequence[torch.Tensor], has_failed: Callable[[], bool]) -> None:
-        """Replaces each tensor by its sum over the group. Blocks until that and all that ``start`` has begun is done.
-        Raises RuntimeError if it fails.
+        """All-reduces (sums) the tensors in place, and also waits for those of ``start``. Raises RuntimeError.
 
         ``has_failed``: returns True when another member has died or given up.
         """
@@ -182,7 +188,8 @@ class ProcessGroups:
                     _check(has_failed)
                     continue
             del group.works[0]
-        if self._backend != "nccl":  # if the user has set the variable above, closing a group whose file is gone hangs
+        # NCCL groups keep their rendezvous files: with TORCH_NCCL_DUMP_ON_TIMEOUT set, closing them would hang.
+        if self._backend != "nccl":
             self._remove_files(list(self._files))
 
     def drop(self, name: str = "") -> None:
@@ -196,13 +203,13 @@ class ProcessGroups:
                         groups.pop().formed.abort()
         else:
             _left.extend(groups)
-        # torch waits for gloo's collectives when it deletes a group, and holds the interpreter's lock meanwhile.
+        # Keep busy gloo groups alive: when torch deletes one, it waits for its collectives while holding the GIL.
         _left[:] = [group for group in _left if group.is_busy]
         self._remove_files(names)
 
     @contextmanager
     def _limited(self, what: str) -> Iterator[None]:
-        """Ends this process, which the launcher then replaces, if NCCL hangs meanwhile."""
+        """Kills this process if NCCL hangs inside the ``with`` block. The launcher then starts a replacement."""
 
         def end() -> None:
             sys.stderr.write(f"worker {self._rank} ends itself: NCCL has not {what} a process group in {_HANG_S} s\n")
@@ -225,4 +232,4 @@ class ProcessGroups:
 
 def _check(has_failed: Callable[[], bool]) -> None:
     if has_failed():
-        raise RuntimeError("another worker has died")  # the caller leaves all groups, which ends the collective
+        raise RuntimeError("another worker has died")  # the caller closes all groups, which ends the all-reduce

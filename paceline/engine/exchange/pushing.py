@@ -1,4 +1,4 @@
-"""Writes a worker's gradient into its slot in shared memory and tells the other workers.
+"""Writes a worker's gradient into its own area of shared memory (its *slot*) and tells the other workers.
 
 That is enough on one host. For workers or parameter servers on several hosts, ``hosts/`` has subclasses of ``Pushing``.
 """
@@ -24,12 +24,12 @@ SourcesOf: TypeAlias = Callable[[Sequence[Slot], Sequence[float], Sequence[float
 def each_slot(
     counted: Sequence[Slot], weights: Sequence[float], factors: Sequence[float], slots: Sequence[Slot], number: int
 ) -> Sources:
-    """Returns the gradients to average, with weights and factors. On one host, these are the gradients in the slots."""
+    """Returns the gradients to average, with their weights and clipping factors. On one host: the input, as is."""
     return counted, weights, factors
 
 
 class Pushing:
-    """Writes a worker's gradient into its slot in shared memory. In synchronous steps, also tells the other workers."""
+    """Writes a worker's gradient to shared memory. In synchronous steps, also tells the other workers."""
 
     sources: SourcesOf = staticmethod(each_slot)
     travels = False  # True if this worker's gradient is sent to another host
@@ -37,17 +37,18 @@ class Pushing:
 
     def __init__(self, replica: Replica, memory: ExchangeMemory, spec: Spec, board: Board, rank: int) -> None:
         self._replica, self._memory, self._spec, self._board, self._rank = replica, memory, spec, board, rank
-        self._writers: dict[int, Callable[[], bool]] = {}  # batch of a step -> writes the gradient to its slot
+        # With --batches-per-step: batch index -> function that writes that batch's gradient to shared memory.
+        self._writers: dict[int, Callable[[], bool]] = {}
 
     def fetch_values(self, *, parameters: bool, state: bool) -> None:
         """Copies values from parameter servers on other hosts to this host's memory. Call it under the run's lock,
         while no process updates the parameters. Raises Aborted."""
 
     def write_gradient(self, *, is_void: bool, is_local: bool) -> tuple[bool, float | None]:
-        """Copies the gradient to the worker's slot, except in a local step or if it must not be applied (``is_void``).
+        """Copies the gradient to shared memory, except in a local step or if it must not be applied (``is_void``).
 
-        Returns whether the gradient is finite, and a factor or None. With a factor, the slot has the gradient from
-        before clipping: readers must multiply that gradient by the factor.
+        Returns whether the gradient is finite, and a clipping factor or None. With a factor, shared memory has the
+        gradient from before clipping, and readers must multiply it by the factor.
         """
         factor = None if is_void else self.factor()
         if is_void or (factor is not None and not is_local):
@@ -55,15 +56,15 @@ class Pushing:
         return (self._replica.has_finite_gradients() if is_local else self.gather()), factor
 
     def gather(self) -> bool:
-        """Writes gradients that are not in the slot yet. Returns True if all gradients are finite."""
+        """Copies gradients to shared memory, unless they are there already. Returns True if all are finite."""
         return self._replica.write_gradients()
 
     def measure(self) -> bool:
-        """Writes gradients that are not in the slot yet, to compute their norm. Returns True if all are finite."""
+        """Copies gradients to shared memory to compute their global norm. Returns True if all are finite."""
         return self.gather()
 
     def write_batch(self, batch: int) -> bool:
-        """Writes the gradient to the slot of this batch of the step. Returns True if it is finite."""
+        """With ``--batches-per-step``, copies one batch's gradient to shared memory. Returns True if it is finite."""
         if batch not in self._writers:
             self._writers[batch] = self._replica.writer_to(self._memory.batch_slots[batch])
         return self._writers[batch]()
@@ -72,8 +73,7 @@ class Pushing:
         """Called after gradient clipping. Subclasses store ``factor``, to send it instead of the clipped gradients."""
 
     def factor(self) -> float | None:
-        """Returns the factor of gradient clipping if the slot already has the gradient from before clipping. Returns
-        None if the gradient must still be written."""
+        """Returns the clipping factor if the unclipped gradient was already sent; None if it must still be written."""
 
     def forget_sent(self) -> None:
         """Called after each optimizer step. Subclasses then forget which gradients they have sent."""
@@ -81,7 +81,7 @@ class Pushing:
     # --- in synchronous steps ---
 
     def push(self, number: int, weight: float) -> None:
-        """Tells the other workers that the slot has this worker's gradient for synchronous step ``number``."""
+        """Tells the other workers that this worker's gradient for synchronous step ``number`` is in shared memory."""
         self._memory.pushed[self._rank] = number
         self._board.ring(self._rank)
 

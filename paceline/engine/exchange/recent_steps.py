@@ -1,7 +1,7 @@
-"""Reads from an optimizer's shared memory whose gradients its last steps have used (``protocol/applied_steps.py``).
+"""Reads which workers' gradients the last optimizer steps have used, and their weights (``protocol/applied_steps.py``).
 
-A worker overwrites the weight of its gradient only after all row servers have applied that step. So a weight that is
-read too late belongs to a step that the servers skip.
+The servers that hold embedding rows need this to apply the same steps. A worker overwrites its gradient's weight only
+after all these servers have applied that step. So a weight that is read too late belongs to a step that they skip.
 """
 
 from __future__ import annotations
@@ -15,8 +15,11 @@ from paceline.protocol.log import RING, STEP, Entry
 
 
 def recent_steps(exchange: Exchange, since: int, saved: Entry | None = None) -> RecentSteps:
-    """Returns the steps after step ``since`` that a row server may lack, up to the last one in this worker's
-    parameters. ``saved``: up to this entry of a checkpoint instead. Call it without the run's lock."""
+    """Returns the optimizer steps after step ``since`` that a server of embedding rows may not have applied yet.
+
+    They end at the last step in this worker's parameters or, if given, at the checkpoint's log entry ``saved``. Do not
+    hold the run's lock during the call.
+    """
     number = exchange.meeting.version if saved is None else saved.version
     if number <= since:
         return RecentSteps(number)

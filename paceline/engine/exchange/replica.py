@@ -30,12 +30,12 @@ from paceline.params import compiled, optimizers, rows
 from paceline.params.gradient_writer import VECTOR, GradientWriter
 from paceline.params.table import TensorTable, same_bits, vector_dtype
 
-_COMPARED = 2**19  # number of values to compare at a time, so small that torch reuses the memory for the result
+_COMPARED = 2**19  # values to compare at a time; few enough that torch reuses the memory of the temporary result
 
 
 @dataclass
 class PrivateGradient:
-    """Private memory for one gradient, with the same layout as a worker's slot in shared memory."""
+    """Private memory for one gradient, with the same layout as a worker's gradient buffer in shared memory."""
 
     gradient: dict[str, torch.Tensor]
     rows: dict[int, torch.Tensor]
@@ -73,7 +73,8 @@ class Replica:
         self._optimizer, self._memory, self._rank = optimizer, memory, rank
         self.names = [entry.name for entry in spec.table.entries]
         self.parameters = parameters
-        self.not_finite_tables: list[str] = []  # embeddings on row servers whose gradient is NaN or infinite
+        # Names of the server-side embedding tables whose gradient is NaN or infinite.
+        self.not_finite_tables: list[str] = []
         self.slot = memory.slots[rank]
         entries, view = spec.table.entries, spec.table.view
         self._note_devices()
@@ -81,8 +82,9 @@ class Replica:
         self._adopts = [may and kind.type == "cpu" for may, kind in zip(may_lie_there, self._kinds, strict=True)]
         self._table = spec.table
         self.mapped: MappedParameters | None = None
-        self._writer: GradientWriter | None = None  # None: torch copies the gradients
-        self.slot.is_zero.zero_()  # a dead worker's flags
+        # Native code that copies gradients and skips blocks of zeros; None: torch copies them.
+        self._writer: GradientWriter | None = None
+        self.slot.is_zero.zero_()  # clears "this block is all zeros" flags that a dead worker may have left
         self._write_to(self.slot if apart is None else apart, self.slot.mask)
         self._vectors = sorted({entry.vector for entry in entries if not entry.row})
         self._raw = {i for i in self._by_rows if optimizers.adds_rows(optimizer, self.parameters[i].dtype)}
@@ -95,14 +97,15 @@ class Replica:
         # True if some of the script's parameters are views of shared memory. Changes to these cannot be detected.
         self.has_aliases = any(self._adopts)
         self._copied = [0] * len(entries)  # ``_version`` of each parameter when it was last copied
-        self._uses = 0  # result of ``data_access.uses()`` when parameters were last copied
+        self._uses = 0  # number of ``.data`` accesses by the script when the parameters were last copied
         self._places: list[tuple[nn.Parameter, int]] = []
         self._settings: optimizers.Settings | None = None
-        self._groups = len(optimizer.param_groups)  # parameter groups that the script adds later are not included
-        # What the script of a worker on another host has loaded. It is not in ``parameters``, since these are views of
-        # shared memory, and other workers may have newer values.
+        # Number of parameter groups at run.wrap; later ones are not included.
+        self._groups = len(optimizer.param_groups)
+        # In the proxy of a remote worker: the parameter values that its script has loaded. They are kept apart from
+        # ``parameters``, which are views of shared memory and may hold newer values from other workers.
         self.received: Sequence[torch.Tensor] | None = None
-        self._mask = b""  # a byte for each parameter: 1 if the slot has its gradient; empty before the first gradients
+        self._mask = b""  # a byte per parameter: 1 if its gradient is in shared memory; empty before the first write
         self._all = bytes([1]) * len(entries)
         self.early: set[int] = set()  # indices of parameters whose gradients ``write_early`` has copied
         self.written: set[int] = set()  # indices of parameters whose gradients ``write_gradients`` has copied
@@ -116,12 +119,15 @@ class Replica:
         self._by_rows = {i: gradients[i].view(-1) for i, entry in enumerate(entries) if entry.row}
 
     def skip_zeros(self, slot: GradientSlot) -> None:
-        """From now on, leaves out blocks of zeros. Only ``write_gradients`` may write to the slot then."""
+        """Makes gradient copies to ``slot`` skip all-zero blocks.
+
+        Only ``write_gradients`` may write there afterwards.
+        """
         if compiled.native is not None and VECTOR in slot.gradient:
             self._writer, self._is_zero = GradientWriter(self._table, slot.gradient[VECTOR], slot.is_zero), slot.is_zero
 
     def writer_to(self, slot: GradientSlot) -> Callable[[], bool]:
-        """Returns a ``write_gradients`` for another slot, to which other processes write, too."""
+        """Returns a function that copies the gradients to ``slot``, a shared buffer that other workers also use."""
         twin = copy(self)
         twin._write_to(slot, slot.mask)
         twin.skip_zeros(slot)
@@ -166,13 +172,17 @@ class Replica:
                     state.fill(index, values)
 
     def adopt(self, pages: PrivatePages | None = None) -> None:
-        """Makes tables with sparse gradients views of the shared memory; with ``views``, makes all parameters views.
-        Copies the newest values to the other parameters. ``pages``: a mapping of the shared ones, to move them into."""
+        """Points the script's parameters at the shared ones, or copies the shared values into them.
+
+        Tables with sparse gradients become views of shared memory; so do all parameters if the constructor got
+        ``views``. If ``pages``, a copy-on-write mapping of the shared parameters, is given, parameters move into it.
+        """
         if pages is not None:
             self.mapped = MappedParameters(pages, self._memory.parameter_bytes(), self._table, self.parameters)
             self._own = [index for index in self._own if index not in self.mapped]
         if self._on_device and self._on_device[0].type == "cuda":
-            self._memory.pin(self._rank, self._on_device[0])  # after filling: pinned pages cannot become huge pages
+            # Pin only after the memory is filled: pinned pages cannot become huge pages.
+            self._memory.pin(self._rank, self._on_device[0])
         for home, parameter, adopts in zip(self._home, self.parameters, self._adopts, strict=True):
             if adopts:
                 data_access.replace(parameter, home)
@@ -181,7 +191,7 @@ class Replica:
         self.pull()
 
     def pull(self, *, has_stepped: bool = False) -> None:
-        """Copies the newest shared parameters to the script's. ``has_stepped``: as in ``MappedParameters.pull``."""
+        """Copies the newest shared parameters to the script's. ``has_stepped``: this worker has just taken a step."""
         if self.mapped is not None:
             self._own += self.mapped.find_moved()
             self.mapped.pull(has_stepped=has_stepped)
@@ -203,8 +213,10 @@ class Replica:
         return bytes(index in edited for index in range(len(self.parameters))) if edited else b""
 
     def write_edits(self, edits: Edits, number: int) -> bool:
-        """Stores parameters that the script itself has changed, to apply them with the gradient of this ``number``.
-        Returns False if there are none."""
+        """Stores the parameters that the script has modified, to be applied together with gradient ``number``.
+
+        Returns False if the script has modified none.
+        """
         mask = self.find_edits()
         if mask:
             edits.write(mask, self.parameters)
@@ -261,9 +273,10 @@ class Replica:
         return next(name for name, known in zip(self.names, self.parameters, strict=True) if known is parameter)
 
     def write_gradients(self) -> bool:
-        """Copies the gradients to the slot, and records which parameters have one. True if all are finite.
+        """Copies the gradients to shared memory, and records which parameters have one. True if all are finite.
 
-        Skips gradients that are in the slot already. Raises ConfigError, before it writes, if a gradient does not fit.
+        Skips gradients that are there already. Raises ConfigError, before it writes, if a gradient does not fit its
+        parameter.
         """
         gradients = self._given()
         with torch.no_grad():
@@ -302,7 +315,7 @@ class Replica:
             self._dense[param].zero_()
 
     def write_early(self, params: Iterable[int]) -> None:
-        """Copies dense gradients to the slot before the step. ``write_gradients`` replaces those that change later."""
+        """Copies dense gradients to shared memory before the step. The step copies again those that change later."""
         given = {param: dense(self.parameters[param].grad) for param in params}
         fitting = {p: g for p, g in given.items() if g is not None and g.shape == self._shapes[p]}
         if fitting:
@@ -311,14 +324,17 @@ class Replica:
             self.early.update(fitting)
 
     def _is_there(self, param: int, gradient: torch.Tensor | None) -> bool:
-        if gradient is None:  # at first, the slot may still have the gradient of a dead worker
+        # Before the first write, shared memory may still hold a dead worker's gradient, so it must be zeroed.
+        if gradient is None:
             return bool(self._mask) and not (self._mask[param] or param in self.early)
         view = self._dense[param]
         return gradient.data_ptr() == view.data_ptr() or (param in self.early and same_bits(view, gradient))
 
     def has_written(self, factor: torch.Tensor | None) -> bool:
-        """True if each gradient equals the one in the slot times ``factor``, if given, to the bit. Always False for
-        gradients on a GPU and for sparse gradients."""
+        """True if each gradient is bitwise equal to its copy in shared memory, times ``factor`` if given.
+
+        Always False for gradients on a GPU and for sparse gradients.
+        """
         factor = torch.ones(()) if factor is None else factor
         gradients = [dense(parameter.grad) for parameter in self.parameters]
         if bytes(gradient is not None for gradient in gradients) != self._mask or self._by_rows:
@@ -355,7 +371,7 @@ class Replica:
         return f" in {bad[0]}" + (f" and {len(bad) - 1} more parameters" if len(bad) > 1 else "")
 
     def add_gradients(self, *, first: bool) -> None:
-        """Adds the gradients of a local step to the sum in the slot. ``first``: replaces the sum."""
+        """Adds a local step's gradients to their running sum in shared memory. ``first``: starts a new sum."""
         if first:
             self.write_gradients()
             return
@@ -368,18 +384,19 @@ class Replica:
         self.write_mask(bytes(h or g is not None for h, g in zip(self._mask, gradients, strict=True)))
 
     def write_difference(self) -> None:
-        """Writes (shared - own parameters) to the slot: the outer gradient of DiLoCo (Douillard et al. 2023)."""
+        """Writes the outer gradient of DiLoCo (Douillard et al. 2023): the shared parameters minus this worker's."""
         with torch.no_grad():
             for view, own in zip(self._dense.values(), self.parameters, strict=True):
                 if not own.is_cpu:
-                    view.copy_(own, non_blocking=True)  # the slot is pinned; a copy elsewhere would pin more memory
+                    # Copy straight into pinned shared memory; a temporary would pin more.
+                    view.copy_(own, non_blocking=True)
             self.wait_for_device()
             for view, shared, own in zip(self._dense.values(), self.shared, self.parameters, strict=True):
                 torch.sub(shared, own if own.is_cpu else view, out=view)
         self.write_mask(self._all)
 
     def write_settings(self, optimizer: optim.Optimizer) -> None:
-        """Writes the optimizer's hyper-parameters to the slot if they have changed, for example by a scheduler."""
+        """Writes the optimizer's hyper-parameters to shared memory if they have changed, as by a scheduler."""
         if self._settings is None or self._settings.optimizer is not optimizer:
             self._settings = optimizers.Settings(optimizer)
         settings = self._settings.changed()
@@ -400,7 +417,7 @@ class Replica:
         return copies
 
     def wait_for_device(self) -> None:
-        """Waits until queued copies to and from the GPU are done. Only then may other workers read the slot."""
+        """Waits until queued copies to and from the GPU are done. Only then may other workers read the gradient."""
         for device in self._on_device:
             if device.type == "cuda":
                 torch.cuda.current_stream(device).synchronize()
@@ -409,8 +426,10 @@ class Replica:
 
 
 def _kept(value: object) -> object:
-    """Copies a tensor on the CPU, which may be a view of the memory that is overwritten next. Returns other values
-    unchanged: a copy on a GPU could exceed its memory."""
+    """Returns a value of optimizer state that survives when the shared state is overwritten.
+
+    Clones a CPU tensor, which may be a view of that state. Does not clone GPU tensors, which could exhaust GPU memory.
+    """
     if not isinstance(value, torch.Tensor):
         return value
     return dense(value.detach().clone() if value.device.type == "cpu" else value.detach())

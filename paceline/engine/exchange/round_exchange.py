@@ -30,13 +30,14 @@ class MirrorFeed(Protocol):
     """Repeats synchronous steps on another host's copy of the parameters (``hosts/allreduce/mirror_proxy.py``)."""
 
     def forward_round(self, number: int, contributors: tuple[int, ...]) -> None:
-        """Called when all gradients of a step are there. The workers do not change their slots during the call."""
+        """Called when all gradients of a step are in shared memory. They stay unchanged during the call."""
 
 
 class Rounds(Meeting):
-    """Takes a worker's part in the synchronous steps of one optimizer. ``stepper`` updates this worker's shard."""
+    """Runs one worker's side of an optimizer's synchronous steps. ``stepper`` updates this worker's shard."""
 
-    _joins_others = True  # False if this worker cannot join another optimizer's step while it waits in this one
+    # Whether this worker, while it waits in this optimizer's step, may rejoin another optimizer at a later step.
+    _joins_others = True
 
     def __init__(
         self,
@@ -50,14 +51,15 @@ class Rounds(Meeting):
     ) -> None:
         super().__init__(memory, board, lock, rank)
         self._pushing, self._stepper = pushing, stepper
-        self.mirror: MirrorFeed | None = None  # only in a proxy, while its worker's host has a copy of the parameters
+        # Forwards each step to a remote worker's host that keeps its own copy of the parameters; else None.
+        self.mirror: MirrorFeed | None = None
         self._servers = tuple(range(spec.workers, spec.workers + spec.servers))
         self.measured: dict[int, float] = {}  # rank -> weight of the worker's gradient when the last norm was computed
         self.exchanges: Sequence[Exchange] = ()  # all optimizers of this worker, to find deadlocks between their steps
 
     @property
     def _others(self) -> list[Rounds]:
-        """The ``Rounds`` of this worker's other optimizers."""
+        """The objects that take the synchronous steps of this worker's other optimizers."""
         return [rounds for one in self.exchanges if (rounds := one.in_rounds) is not None and rounds is not self]
 
     @property
@@ -72,7 +74,7 @@ class Rounds(Meeting):
         return self.number + 1
 
     def meet(self, push: Push) -> Round:
-        """Sends the gradient in this worker's slot, and returns when the shared parameters are updated.
+        """Sends the gradient that this worker has written to shared memory, and waits for the parameter update.
 
         Every worker that has data must call it. Raises Aborted if the run is stopped.
         """
@@ -108,10 +110,10 @@ class Rounds(Meeting):
         return Round(number, contributors, (closed - pushed) + (time.monotonic() - stepped))
 
     def _wait(self, ask: Callable[[], T | Waiting]) -> T:
-        """Waits like ``Board.wait``, and meanwhile leaves steps of other optimizers to the other workers.
+        """Blocks until ``ask`` returns something other than ``Waiting``; avoids a deadlock between two optimizers.
 
-        A worker may join while the others are between the steps of two optimizers on one batch. They would wait for it
-        in the second of these steps, and it for them in its first step on the next batch.
+        A new worker may join while the others are between the steps of optimizers A and B on one batch. They would wait
+        for it in B's step, while it waits for them in A's next step. So the new worker skips that step of B.
         """
         while True:
             answer = cast("T | Rounds", self._board.wait(lambda: self._missed(ask())))
@@ -120,8 +122,10 @@ class Rounds(Meeting):
             answer.join()
 
     def _missed(self, answer: T | Waiting) -> T | Waiting | Rounds:
-        """Returns ``answer``; but while this worker waits, the ``Rounds`` of another optimizer in which a worker that
-        has joined the run earlier waits for this one."""
+        """Returns ``answer``, or the other optimizer whose current step this newly joined worker must skip.
+
+        That happens if this worker is waiting here while an older worker waits for it in that optimizer's step.
+        """
         if isinstance(answer, Waiting) and self._memory.since[self._rank] and self._joins_others:
             for other in self._others:
                 if any(other.awaits(worker) and other.joined_after(worker) for worker in range(self._board.width)):
@@ -137,7 +141,7 @@ class Rounds(Meeting):
         return close_round(number, memory.pushed, self._board, memory.since, memory.asked)
 
     def _await_steps(self, number: int, contributors: tuple[int, ...]) -> None:
-        """Waits until all shares of the parameters are updated. Updates the rest of a dead worker's share."""
+        """Waits until all parameter shards are updated. Finishes the shard of a worker that dies meanwhile."""
         memory, rank = self._memory, self._rank
         while isinstance(
             answer := self._board.wait(lambda: all_stepped(number, memory.stepped, contributors, memory.since, rank)),
@@ -146,7 +150,7 @@ class Rounds(Meeting):
             self._step_for(answer.worker, number, contributors)
 
     def _step_for(self, worker: int, number: int, contributors: tuple[int, ...]) -> None:
-        """Updates the share of the parameters that belongs to ``worker``, and tells the other workers."""
+        """Updates the parameter shard that belongs to ``worker``, and tells the other workers."""
         self._step_share(worker, number, contributors)
         self._memory.stepped[worker] = number
         self._board.ring(self._rank)
@@ -228,8 +232,10 @@ class Rounds(Meeting):
                 return  # otherwise step ``first - 1`` was undone, since all its workers died: join again
 
     def _is_stepped(self, number: int) -> WaitOver | Waiting:
-        """Returns Closed if the parameter servers have completed synchronous step ``number``. Call it only after
-        sending a gradient for this step: the next step may have another number of servers."""
+        """Returns ``Waiting`` until the parameter servers have completed synchronous step ``number``.
+
+        Call it only after sending a gradient for this step: the next step may have another number of servers.
+        """
         answer = reached(number, self._memory.stepped, self._servers[:1])
         return answer if isinstance(answer, Waiting) else reached(number, self._memory.stepped, self._at_work(number))
 
@@ -249,7 +255,7 @@ class Rounds(Meeting):
         return max(*self._memory.pushed, *(asked // NORMS for asked in self._memory.asked))
 
     def go_on_from(self, number: int) -> None:
-        """Continues from a checkpoint's step ``number``. Call it under the run's lock, before any gradient is sent."""
+        """Resumes the step count at ``number``. Call it under the run's lock, before any gradient is sent."""
         memory = self._memory
         for worker in range(len(memory.pushed)):
             memory.pushed[worker] = number
@@ -330,7 +336,8 @@ class Rounds(Meeting):
         """Returns ``answer``, or raises ConfigError if it means a deadlock: this worker waits for another one, which
         waits for this worker at another optimizer's step or norm."""
         if isinstance(answer, Waiting) and answer.on < len(self._memory.pushed):
-            since = self._memory.since  # a worker that has joined later is no deadlock: ``_missed`` lets it catch up
+            # Workers that joined at different steps are not deadlocked: the newer one skips a step (``_missed``).
+            since = self._memory.since
             for other in self._others if not self._joins_others or since[self._rank] == since[answer.on] else ():
                 if other.awaits(answer.on):
                     raise _chosen_otherwise(self._rank, answer.on)
@@ -346,7 +353,7 @@ class Rounds(Meeting):
         return sum(pair[0] for pair in pairs), sum(pair[1] for pair in pairs)
 
     def count_steps(self, number: int, contributors: tuple[int, ...], before: int) -> int:
-        """Returns the count of local steps: ``before``, plus the most by any worker in synchronous step ``number``."""
+        """Returns ``before`` plus the most local steps that any worker took for synchronization ``number``."""
         steps = before + max(self._memory.slots[worker].steps(number) for worker in contributors)
         self._memory.clocks[self._rank] = steps
         return steps
@@ -360,7 +367,7 @@ class Rounds(Meeting):
         return self._memory.since[worker] <= number
 
     def then(self, number: int, contributors: tuple[int, ...]) -> int:
-        """Returns the highest ``Push.then`` of these workers: whether to continue, save a checkpoint, or stop."""
+        """Returns what to do after step ``number``: GO_ON, SAVE or STOP. The strongest request of any worker wins."""
         return max(self._memory.slots[worker].then(number) for worker in contributors)
 
 

@@ -18,8 +18,11 @@ from paceline.params.table import is_window, trained_by
 
 
 class ScriptOptimizer:
-    """A wrapped optimizer with its parameters, hyper-parameters and local steps. The subclasses exchange gradients and
-    parameters: ``Exchange`` in this process, ``RemoteExchange`` with the proxy of a worker on another machine."""
+    """Base class of a wrapped optimizer, with its parameters, hyper-parameters and local steps.
+
+    Subclasses send gradients and receive parameters: ``Exchange`` through shared memory, ``RemoteExchange`` over the
+    network, for a worker on another machine.
+    """
 
     replica: Replica
 
@@ -33,14 +36,18 @@ class ScriptOptimizer:
         *,
         backend: str = "",
     ) -> None:
-        """``names``: ``id`` of a parameter -> its name. ``with_rows``: ``id`` of each parameter with sparse gradients.
-        ``backend``: of the process groups that average the gradients. Raises ConfigError."""
+        """Describes the optimizer for the other workers. Raises ConfigError if it is not supported.
+
+        ``names`` maps ``id(parameter)`` to its name. ``with_rows`` has the ids of parameters with sparse gradients.
+        ``backend`` is "nccl" or "gloo" if a process group averages the gradients.
+        """
         self.optimizer = optimizer
         self.parameters: list[nn.Parameter] = [parameter for _, parameter in trained_by(optimizer)]
         windows = [p for group in optimizer.param_groups for p in group["params"] if is_window(p)]
-        self.with_windows = self.parameters + windows  # also those of embeddings on row servers
+        # The parameters, plus the local stand-ins for embedding tables that are kept on servers.
+        self.with_windows = self.parameters + windows
         self.spec, self.stepped_by = describe(optimizer, names, with_rows, job, pace, backend=backend)
-        self.inner: Inner | None = None  # takes local steps; None if each step is shared
+        self.inner: Inner | None = None  # takes local optimizer steps; None if every gradient is sent at once
         self._shows_state: RemovableHandle | None = None
 
     @property
@@ -55,7 +62,7 @@ class ScriptOptimizer:
         return self.stepped_by is self.optimizer
 
     def retire(self) -> None:
-        """Removes the hook from the optimizer. Called when an exchange with more parameters replaces this one."""
+        """Removes the ``state_dict`` hook. Called when the optimizer is wrapped anew because it has more parameters."""
         if self._shows_state is not None:
             self._shows_state.remove()
 

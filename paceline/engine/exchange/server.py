@@ -1,4 +1,4 @@
-"""Runs a parameter server, which updates its share of the parameters of every wrapped optimizer."""
+"""Runs a parameter server, which updates its shard of the parameters of every wrapped optimizer."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Served:
         self.spec, self.memory, self.published_as = spec, memory, published_as
         self.stepper, self.applier = stepper, applier
         self.without = 0  # number of the last synchronous step that the other servers took without this server
-        self.crew_without = 0  # the servers that took step ``without``, as one number (protocol/crew.py)
+        self.crew_without = 0  # the set of servers that took that step, encoded as an integer (protocol/crew.py)
 
     # For a server on another host, a proxy overrides these methods: hosts/servers/remote_server_proxy.py.
 
@@ -50,10 +50,10 @@ class Served:
         return False
 
     def pay(self) -> None:
-        """Exchanges parameters with the coordinator, if ``owes_first`` has returned True."""
+        """Syncs a remote server with the coordinator: sends it a loaded checkpoint, or fetches its values."""
 
     def serve_round(self, board: Board, number: int, contributors: tuple[int, ...], rank: int) -> None:
-        """Updates this server's share of the parameters in synchronous step ``number``."""
+        """Updates this server's shard of the parameters in synchronous step ``number``."""
         crew = crew_size(self.memory.slots[contributors[0]].crew(number))
         self.stepper.update_share(number, contributors, rank, crew)
         if rank == 0:
@@ -67,8 +67,10 @@ class Served:
         board.ring(board.workers + rank)
 
     def is_known(self, crew: int, member: int) -> bool:
-        """True if server ``member`` may leave: its work is done, and the workers know that the remaining servers are
-        ``crew`` (protocol/crew.py)."""
+        """True if server ``member`` may exit: its work is done, and the workers already use the new set of servers.
+
+        ``crew`` is that set, encoded as an integer (protocol/crew.py).
+        """
         memory = self.memory
         if not self.spec.parts:
             return 0 < self.without == max(memory.pushed) and self.crew_without == crew
@@ -93,8 +95,10 @@ def take(message: messages.Memory, descriptors: tuple[int, ...], sources: Source
 
 
 def serve(context: Context, take: Callable[[messages.Memory, tuple[int, ...]], Served] = take) -> None:
-    """Runs a parameter server until the launcher ends the run or the server is no longer needed. Raises Aborted if the
-    run is stopped, ConfigError for an unknown optimizer class."""
+    """Runs a parameter server until the launcher ends the run or the server is no longer needed.
+
+    Raises Aborted if the run is stopped, ConfigError for an unknown optimizer class.
+    """
     board, channel = context.board, context.channel
     served: list[Served] = []
     channel.send(messages.Joined(0))
@@ -126,11 +130,13 @@ _Turn: TypeAlias = tuple[Served, int, Entry]
 
 
 def next_turn(board: Board, served: list[Served], rank: int, channel: int) -> Served | _Round | _Turn | str | Waiting:
-    """Returns the parameter server's next task, or Waiting. The task is a synchronous step, a log entry, "message"
-    (read the launcher's message), "leave", or a ``Served`` that must first exchange values with another host.
+    """Returns the parameter server's next task, or ``Waiting``.
+
+    The task is a synchronous step, a log entry, "message" (read the launcher's message), "leave" (exit), or an
+    optimizer whose values must first be synced with another host.
 
     If all workers are gone, waits for the launcher, which may add workers or end the run. If the last workers have died
-    for good, their unfinished steps are dropped.
+    and are not replaced, their unfinished steps are dropped.
     """
     member, arrived = board.workers + rank, _arrived(channel)  # check for messages before reading the shared status
     waiting: Waiting | None = None
@@ -178,7 +184,8 @@ def _next_round(board: Board, one: Served, rank: int) -> _Round | Waiting | None
 def _next_entry(one: Served, member: int) -> _Turn | Waiting | None:
     log, waiting = one.memory.log, None
     seen = log.seen
-    since, crew = log.crew  # read after ``seen``: then ``crew`` is valid for all log entries up to ``seen``
+    # Read the set of servers after the log's length, so that it is valid for all entries up to ``seen``.
+    since, crew = log.crew
     for part in range(one.spec.parts):
         first = one.applied(part) + 1
         if first > seen or (first >= since and one.spec.workers + part % crew != member):

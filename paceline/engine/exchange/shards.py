@@ -46,7 +46,7 @@ class Shards:
         shard = self._shards.get((part, parts))
         if shard is None:
             pieces = self._spec.cut(parts)[part]
-            if self._spec.together:  # puts dense parameters next to each other, so that one call updates them all
+            if self._spec.together:  # puts dense parameters next to each other, so one optimizer call updates all
                 entries = self._spec.table.entries
                 pieces = tuple(sorted(pieces, key=lambda piece: entries[piece.param].row > 0))
             most_bytes = sys.maxsize if self._spec.together else CHUNK_BYTES
@@ -54,7 +54,7 @@ class Shards:
         return shard
 
     def new_settings(self, shard: Shard, worker: int) -> list[Group] | None:
-        """Returns the hyper-parameters in ``worker``'s slot, or None if the shard has them already."""
+        """Returns the hyper-parameters that ``worker`` has published, or None if the shard has them already."""
         slot = self._memory.slots[worker]
         version = slot.settings_version
         known = self._settings.get(worker)
@@ -68,7 +68,7 @@ class Shards:
         return groups
 
     def weighted(self, slots: Sequence[S], weights: Sequence[float]) -> tuple[list[S], list[float]]:
-        """Returns the slots whose gradients are applied, and their weights. Empty lists if no gradient is finite."""
+        """Returns the gradient buffers that count in the average, and their weights; empty if none is finite."""
         shares = [(slot, share) for slot, share in zip(slots, counting(weights), strict=True) if share is not None]
         return [slot for slot, _ in shares], [share for _, share in shares]
 

@@ -14,7 +14,7 @@ from paceline.params import optimizers, together, trial_steps
 from paceline.params.table import differences, is_remote, is_window, tabulate, trained_by
 
 _PARTS_PER_SERVER = 2
-_VALUES_PER_PART = 1 << 16  # for smaller parts, synchronization costs more than parallel updates gain
+_VALUES_PER_PART = 1 << 16  # fewest parameter values in a shard; below this, synchronization costs more than it gains
 
 
 def describe(
@@ -82,7 +82,8 @@ def describe(
         state=items,
         workers=job.places,
         servers=job.server_places,
-        shares=batches or job.server_places or job.workers,  # the blocks decide how a norm is rounded
+        # Number of shards that the parameters' blocks are laid out for; it affects the rounding of a norm.
+        shares=batches or job.server_places or job.workers,
         hosts=job.server_hosts if pace is job.pace else 1,
         stamps=job.engine != "local" and (job.server_places > 0 or not pace.averages_gradients),
         parts=_parts(job, 0 if is_together else sum(e.size for e in table.entries if not e.row))

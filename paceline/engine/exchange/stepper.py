@@ -1,7 +1,7 @@
 """Averages gradients and updates parameters: ``Stepper`` in synchronous steps, ``Applier`` for other ``--pace`` modes.
 
-In a synchronous step, each worker or parameter server updates a share of the parameters. The optimizer's state is in
-shared memory. So any process can continue a dead process's share, even in the middle of the update (params/undo.py).
+In a synchronous step, each worker or parameter server updates one shard of the parameters. The optimizer's state is in
+shared memory, so any process can take over a dead process's shard, even in the middle of an update (params/undo.py).
 """
 
 from __future__ import annotations
@@ -19,8 +19,11 @@ from paceline.protocol.log import STEP, Entry
 
 
 class Stepper:
-    """Updates one process's share of the parameters in each synchronous step. ``saves``: keeps old values, so that
-    another process can finish the update. ``sources``: returns the gradients to average."""
+    """Updates one process's shard of the parameters in each synchronous step.
+
+    With ``saves``, keeps the old values, so that another process can finish the update if this one dies. ``sources`` is
+    a function that returns the gradients to average.
+    """
 
     def __init__(
         self, shards: Shards, memory: ExchangeMemory, *, saves: bool = True, sources: SourcesOf = each_slot
@@ -30,7 +33,7 @@ class Stepper:
         self._last: dict[Shard, tuple[int, int]] = {}
 
     def update_share(self, number: int, contributors: tuple[int, ...], share: int, shares: int) -> None:
-        """Averages gradients and updates shard ``share`` of ``shares``. Continues a dead process's update."""
+        """Averages the gradients and updates shard ``share`` of ``shares``; resumes if a dead process had begun it."""
         shard = self._shards.get(share, shares)
         loads = self._memory.loads[0]  # number of loaded checkpoints: cannot change during a step
         if self._last.get(shard) != (number - 1, loads):
@@ -45,8 +48,8 @@ class Stepper:
             shard.update_shard(settings, mask, undo=undo, number=number)
 
     def _average(self, shard: Shard, number: int, contributors: tuple[int, ...]) -> Sequence[GradientSlot]:
-        """Gives the shard the gradients that step ``number`` applies, and returns their slots."""
-        if self._memory.batch_slots:  # all workers have clipped by the same factor
+        """Averages the workers' gradients of step ``number`` for this shard. Returns the buffers that were used."""
+        if self._memory.batch_slots:  # --batches-per-step: all workers clipped alike, so any one's factor will do
             return self._average_batches(shard, number, self._memory.slots[contributors[0]].factor(number))
         slots, weights = self._counted(number, contributors)
         if slots:
@@ -62,8 +65,10 @@ class Stepper:
         return slots
 
     def norm_of_batches(self, number: int, order: float, chosen: bytes) -> float:
-        """Returns the norm of the averaged gradient of a step with ``--batches-per-step``, over all parameters that
-        are ``chosen``. Each worker computes it alone, so it is not rounded differently with other workers."""
+        """Returns the norm of the averaged gradient with ``--batches-per-step``, over the ``chosen`` parameters.
+
+        Each worker computes the whole norm alone, so its rounding does not depend on the number of workers.
+        """
         shard = self._shards.get(0, 1)
         slots = self._average_batches(shard, number, 1.0)
         if not slots:
@@ -73,8 +78,11 @@ class Stepper:
         return total if order == math.inf else float(total ** (1.0 / order))
 
     def _take_edits(self, shard: Shard, number: int, contributors: tuple[int, ...], undo: Undo | None) -> None:
-        """Applies the script's own parameter changes to the shared parameters. All scripts make the same changes, so
-        one worker's values are used. Does nothing if the update of this shard has begun already."""
+        """Copies parameters that the script has modified between two steps into the shared parameters.
+
+        All scripts make the same changes, so one worker's values are used. Does nothing if the update of this shard has
+        begun already.
+        """
         slots = [self._memory.slots[worker] for worker in contributors]
         edits = next((slot.edits for slot in slots if slot.has_edits(number)), None)
         if edits is not None and (undo is None or undo.begin_update(number) == 0):
@@ -91,7 +99,7 @@ class Stepper:
         return shard.norm_term(self._shards.union([slot.chosen for slot in slots]), order)
 
     def _counted(self, number: int, contributors: tuple[int, ...]) -> tuple[list[Slot], list[float]]:
-        """Returns the slots whose gradients are applied, and their weights."""
+        """Returns the shared gradient buffers of the workers that count in step ``number``, and their weights."""
         slots = [self._memory.slots[worker] for worker in contributors]
         return self._shards.weighted(slots, [slot.weight(number) for slot in slots])
 
@@ -106,7 +114,8 @@ class Applier:
 
     def __init__(self, spec: Spec, shards: Shards, memory: ExchangeMemory) -> None:
         self._shards, self._memory, self._spec = shards, memory, spec
-        self._loaded: dict[Shard, int] = {}  # shard -> log entry up to which loaded optimizer state was read
+        # Shard -> number of the last checkpoint-load entry in the log after which it reread its optimizer state.
+        self._loaded: dict[Shard, int] = {}
 
     def apply(self, part: int, entry: Entry) -> None:
         """Applies a log entry to ``part`` of the parameters, after all earlier entries."""
@@ -123,14 +132,16 @@ class Applier:
         edited = (slot.edits for slot, w in zip(slots, entry.members, strict=True) if slot.has_edits(memory.pushed[w]))
         edits = next(edited, None)
         if edits is not None and not entry.staleness and undo.begin_update(entry.number) == 0:
-            shard.set_parameters(edits.mask, edits.values)  # the script's own parameter changes; skipped if stale
+            # Apply parameters that the script has modified between steps; stale changes are skipped.
+            shard.set_parameters(edits.mask, edits.values)
         weights = [memory.slots[worker].weight(memory.pushed[worker]) for worker in entry.members]
         slots, weights = self._shards.weighted(slots, weights)
         if not slots:
             return
         loaded = memory.log.loaded
         if self._loaded.get(shard, 0) < loaded:
-            self._loaded[shard] = min(loaded, entry.number)  # after a later load, state must be read again
+            # At most this entry's number, so that a load later in the log makes the shard reread its state.
+            self._loaded[shard] = min(loaded, entry.number)
             shard.forget()
         shard.resume()
         if self._spec.compensate:

@@ -6,7 +6,7 @@ from paceline.engine.exchange.exchange import Exchange
 
 
 class StoreExchange(Exchange):
-    """Implements ``SharedTensors`` (``engine/worker/seat.py``) in the run's shared memory."""
+    """The tensors of a ``run.store``, kept in the run's shared memory. Implements the protocol ``SharedTensors``."""
 
     def push(self) -> None:
         self.await_applied()
@@ -15,7 +15,7 @@ class StoreExchange(Exchange):
         self._arrivals.push()
 
     def pull(self, place: int) -> None:
-        self.refresh()  # copies the other tensors, too
+        self.refresh()  # copies all tensors of the store, not only the requested one
 
     def await_applied(self) -> None:
         self._arrivals.await_applied()

@@ -1,6 +1,7 @@
 """Changes the number of workers or servers, S of ``bounded:S`` or H of ``local:H`` during a run (``--adapt``).
 
-Measures what ``protocol/adapting.py`` decides on, and asks for more or fewer processes as ``paceline scale`` does.
+Measures throughput, waiting times and idle cores in time windows; ``protocol/adapting.py`` decides on the changes. More
+or fewer processes are requested in the same way as by ``paceline scale``.
 """
 
 from __future__ import annotations
@@ -21,17 +22,18 @@ from paceline.protocol.adapting import BOUND, LOCAL_STEPS, SERVERS, WORKERS, Ada
 from paceline.protocol.messages import Scale
 
 WINDOW_S = 30.0
-_FEWEST = 10  # steps of worker 0 in a window; fewer say little
+_FEWEST = 10  # fewest steps of worker 0 that make a measurement window meaningful
 _MOST_DOUBLINGS = 6
 
 
 class Adapter:
     def __init__(self, job: Job, board: Board, reports: UserReports) -> None:
         self._job, self._board, self._reports = job, board, reports
-        self._has_gpus = bool(job.adapts) and count_gpus() > 0  # idle cores then do not mean that workers are missing
+        # With GPUs, idle CPU cores are no sign that more workers would help.
+        self._has_gpus = bool(job.adapts) and count_gpus() > 0
         self._adapting = Adapting(self._limits())
         self._began = Usage.now() if job.adapts else None
-        self._spent: dict[int, Spent] = {}  # by worker, when the present window began
+        self._spent: dict[int, Spent] = {}  # worker -> its time and step totals when the measurement window began
 
     def _limits(self) -> dict[str, tuple[int, int]]:
         job, found = self._job, dict[str, tuple[int, int]]()
@@ -50,12 +52,13 @@ class Adapter:
 
     @property
     def _first(self) -> int:
-        """S of ``bounded:S`` or H of ``local:H``, as the run began."""
+        """The initial staleness bound (S of ``bounded:S``) or number of local steps (H of ``local:H``)."""
         return self._job.pace.bound or self._job.pace.local_steps
 
     def turn(self, scale: Callable[[Scale], Any]) -> None:
-        """Makes a change if one is due. Takes no time until the present window ends. ``scale``: requests another number
-        of workers or servers, and returns the launcher's answer."""
+        """At the end of each measurement window, adapts the run if the measurements call for it. Otherwise returns at
+        once. ``scale``: requests a new number of workers or servers, and returns the launcher's answer.
+        """
         if self._began is None or time.monotonic() < self._began.at_s + WINDOW_S:
             return
         window = self.measure(self._began)
@@ -63,8 +66,9 @@ class Adapter:
             self._make(change, scale)
 
     def measure(self, began: Usage) -> MeasuredWindow | None:
-        """Returns what was measured in the present window, and begins the next one. Returns None if the window must be
-        longer, or if not all workers have trained in it, as some join or leave."""
+        """Returns the measurements of the current time window, and begins the next window. Returns None if worker 0 has
+        taken too few steps so far (the window then continues), or if some worker has not trained in the window.
+        """
         spent = {worker: replace(now) for worker, now in self._reports.merger.spent.items()}
         trained = {worker: now - self._spent.get(worker, Spent()) for worker, now in spent.items()}
         trained = {worker: part for worker, part in trained.items() if part.steps}

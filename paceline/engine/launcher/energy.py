@@ -1,4 +1,4 @@
-"""Measures the energy that this machine's processors and GPUs use. What the machine does not tell stays unknown.
+"""Measures the energy that this machine's processors and GPUs use, where the machine has counters for it.
 
 Linux counts the energy of each processor package, on Intel and AMD (RAPL). NVIDIA's driver counts that of each GPU.
 """
@@ -17,7 +17,8 @@ from typing import Any
 
 from paceline.engine.process.activity import activity
 
-_LOOK_S = 60.0  # a package's counter starts again at 0 after some minutes; 262 kJ take 20 minutes at 200 W
+# Seconds between two readings of the energy counters, which wrap around: 262 kJ last 20 minutes at 200 W.
+_LOOK_S = 60.0
 _READABLE = "sudo chmod a+r /sys/class/powercap/intel-rapl:*/energy_uj"
 
 
@@ -38,13 +39,13 @@ class _JouleCounter:
 
 
 class UsedEnergy:
-    """The CPU time of this process and of all that it has started, and the machine's energy, from now on."""
+    """Measures, from its creation on, the machine's energy use and the CPU time of this process and its descendants."""
 
     def __init__(self) -> None:
         self.meter, self._before_s = EnergyMeter(), self._cpu_s()
 
     def for_samples(self, samples: int) -> dict[str, Any]:
-        """Returns the fields of ``events.Summary``, after training on this many samples."""
+        """Returns the CPU time and energy fields of the run's summary, in total and per 1000 of ``samples``."""
         cpu_s, energy_j = self._cpu_s() - self._before_s, self.meter.joules()
         return {
             "cpu_s": round(cpu_s, 3),
@@ -64,8 +65,9 @@ def _for_1000(value: float | None, samples: int) -> float | None:
 
 
 class EnergyMeter:
-    """Counts the energy from now on, also that of other programs. ``source``: what is counted, such as "2 processors",
-    or why nothing is."""
+    """Measures the machine's energy use from its creation on, including that of other programs. ``source``: a text that
+    says what is measured, such as "2 processors", or why nothing can be measured.
+    """
 
     def __init__(self, sys: Path = Path("/sys"), proc: Path = Path("/proc")) -> None:
         self._sum_j, self._looked_s = 0.0, time.monotonic()
@@ -87,8 +89,9 @@ class EnergyMeter:
         self._counters, self.source = [*packages, *gpus], " and ".join(told) or why
 
     def read(self) -> None:
-        """Must be called at least once a minute, so that no counter starts again unnoticed. Takes no time if called
-        more often."""
+        """Reads the energy counters if a minute has passed since the last reading. Call it at least once a minute, so
+        that no counter wraps around unnoticed.
+        """
         if self._counters and time.monotonic() > self._looked_s + _LOOK_S:
             self.joules()
 
@@ -103,8 +106,9 @@ class EnergyMeter:
 
 
 def _packages(folder: Path) -> Iterator[_JouleCounter]:
-    """Yields a counter for each processor package. Other counters, as of the memory or of the whole machine, count the
-    same energy again."""
+    """Yields an energy counter for each processor package. Skips other RAPL zones, such as the whole machine, which
+    would count the same energy twice.
+    """
     for zone in sorted(folder.glob("intel-rapl:*")):
         if (zone / "name").read_text().startswith("package"):
             range_j = int((zone / "max_energy_range_uj").read_text()) / 1e6
@@ -116,7 +120,7 @@ def _joules_in(file: Path) -> float:
 
 
 def _gpus(nvml: Any) -> Iterator[_JouleCounter]:
-    """Yields a counter for each GPU that has one. ``nvml``: the module of the package nvidia-ml-py."""
+    """Yields an energy counter for each GPU that has one. ``nvml``: the ``pynvml`` module (package nvidia-ml-py)."""
     with suppress(nvml.NVMLError, OSError):  # no driver, or a GPU older than Volta
         nvml.nvmlInit()
         for number in range(nvml.nvmlDeviceGetCount()):

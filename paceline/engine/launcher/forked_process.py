@@ -51,8 +51,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ForkArguments:
-    """What a forked process is started with. ``told``: the encoded ``setup``. ``descriptors``: file descriptors of the
-    launcher's socket, the shared status board and the log. ``payload``: the pickled function or ``report``."""
+    """The arguments of a forked process.
+
+    ``told``: ``setup``, encoded as msgpack. ``descriptors``: file descriptors of the socket to the launcher, the shared
+    status memory and the log. ``payload``: file descriptor of the pickled function to run, or of the pipe that reports
+    which remote processes connect.
+    """
 
     context: Context
     setup: Setup
@@ -64,7 +68,7 @@ class ForkArguments:
 def main(
     role: str, rank: int, setup: bytes, descriptors: tuple[int, ...], parent: int, given: StandardInput
 ) -> NoReturn:
-    """Runs this process's role, then exits. ``descriptors``: from the launcher (see ``ForkArguments``)."""
+    """Runs a forked worker or server, then exits. ``descriptors``: the files that ``ForkArguments`` lists."""
     status, leave = 1, os._exit
     try:
         die_with(parent)
@@ -127,7 +131,9 @@ def _work(forked: ForkArguments) -> None:
 
 
 def run_program(forked: ForkArguments) -> None:
-    """Runs the script or function. A process that the script forks ends here: what follows is for the worker."""
+    """Runs the user's script or function. If the script forks, the child process exits here instead of returning, since
+    only the worker itself may report the script's end.
+    """
     known, worker = forked.setup, os.getpid()
     try:
         if known.call is not None:
@@ -149,7 +155,8 @@ def _end_fork(error: BaseException | None) -> NoReturn:
         elif code is not None and not isinstance(code, int):
             sys.stderr.write(f"{code}\n")
         own = {child for child in multiprocessing.process._children if child._parent_pid == os.getpid()}  # type: ignore[attr-defined]
-        multiprocessing.process._children = own  # type: ignore[attr-defined]  # else the worker's are ended, too
+        # Otherwise the exit handlers would also end the worker's child processes.
+        multiprocessing.process._children = own  # type: ignore[attr-defined]
         end_of_program()
         sys.stdout.flush()
     finally:
@@ -249,7 +256,9 @@ def _save_after(error: BaseException) -> None:
 
 
 def _seat() -> LocalSeat | None:
-    """Returns what takes part in the run for this process's script; None until the script calls paceline.init."""
+    """Returns the object that runs this worker's steps and epochs. Returns None until the script calls
+    ``paceline.init``, or if that object is in another process.
+    """
     seat = contexts.worker.seat if isinstance(contexts.worker, Worker) else None
     return seat if isinstance(seat, LocalSeat) else None
 
@@ -269,7 +278,7 @@ def _say_that_it_asks(context: Context) -> None:
 
 
 class WorkerLog(io.FileIO):
-    """A worker's log. Drops output while the disk is full: it must not end the script."""
+    """A worker's log file. Drops output while the disk is full, so that a failed ``print`` does not end the script."""
 
     def write(self, data: ReadableBuffer) -> int:
         try:
@@ -281,7 +290,9 @@ class WorkerLog(io.FileIO):
 
 
 def _write_to(log: int) -> None:
-    """Makes the log this process's output. ``sys.__stdout__`` keeps the old object, which would else close the file."""
+    """Redirects stdout and stderr to the file descriptor ``log``. The old stream objects stay alive in
+    ``sys.__stdout__`` and ``sys.__stderr__``, so they do not close the descriptors.
+    """
     os.dup2(log, 1)
     os.dup2(log, 2)
     for name, descriptor in (("stdout", 1), ("stderr", 2)):

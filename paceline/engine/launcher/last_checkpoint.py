@@ -1,6 +1,6 @@
 """Saves a checkpoint before a run fails.
 
-If a worker is lost, the others save it. If the script raises an exception, the worker in which that happens saves it.
+If a worker is lost, the other workers save the checkpoint. If a script raises an exception, its own worker does.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class LastCheckpoint:
-    """The launcher's side."""
+    """In the launcher, makes the remaining workers save a checkpoint when the loss of a worker ends the run."""
 
     def __init__(self, job: Job, board: Board, processes: RunProcesses) -> None:
         self._job, self._board, self._processes = job, board, processes
@@ -40,7 +40,7 @@ class LastCheckpoint:
         return True
 
     def has_ended(self) -> bool:
-        """True once, when the last worker has ended after ``begin``."""
+        """Returns True exactly once: when all workers have exited after being asked to save the last checkpoint."""
         has_ended = self._is_open and not self._has_workers
         self._is_open = self._is_open and not has_ended
         return has_ended
@@ -51,8 +51,8 @@ class LastCheckpoint:
 
 
 def save_after(error: BaseException, seat: LocalSeat) -> None:
-    """Saves a checkpoint in a worker whose script has raised ``error``, unless that was in the middle of a step."""
-    from paceline.engine.worker.worker import Worker  # not at the top: imports torch
+    """Saves a checkpoint after this worker's script has raised ``error``, unless it was raised inside a step."""
+    from paceline.engine.worker.worker import Worker  # imported here because it imports torch
 
     codes = {frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)}
     is_in_step = Worker.exchange.__code__ in codes

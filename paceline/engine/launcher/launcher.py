@@ -42,7 +42,9 @@ from paceline.protocol.coordinator import Coordinator, how_ended, why_ended
 from paceline.protocol.rounds import LEFT
 
 _TICK_S = 0.2  # time between two checks for Ctrl-C, output and stuck processes, if no message arrives
-_LONGEST_TICK_S = 0.5  # a longer time between two checks is a pause, as after Ctrl-Z, in which nobody hangs
+# Seconds. A longer gap between two checks means that the launcher was paused (Ctrl-Z); the excess does not count toward
+# the hang timeout.
+_LONGEST_TICK_S = 0.5
 _SOON_S = 0.001
 _GRACE_S = 2.0  # how long processes may take to stop after a failure, before they are killed
 _FINISHED = messages.Stop("all workers have finished")  # makes parameter servers exit
@@ -73,14 +75,14 @@ class Launcher:
         self._saver = Saver(Checkpoints(reports.directory, job.keep or 2), job.workers, reports.note, first_saved(job))
         self._checks, self._rows = ScriptChecks(), RowReports(self._saver, setup.resume)
         self._stops = 0  # number of handled requests to stop the run
-        self._abandoned = ""  # the reason given to ``abandon``
+        self._abandoned = ""  # why another thread has asked to end the run as failed; "" if none has
         self._failure: Failure | None = None  # the run's first failure
         self._is_done = False  # True when all workers have finished
         self._looked_s = 0.0  # time of the last check for stuck processes
-        self._watched_s = 0.0  # time that counts for them: without pauses in which the launcher itself was stopped
+        self._watched_s = 0.0  # the clock for hang detection, in seconds; leaves out the launcher's pauses
         self._from_zygote: deque[tuple[messages.AnyMessage, tuple[int, ...]]] = (
             deque()
-        )  # unhandled messages of ``zygote``
+        )  # unhandled messages from the process that forks workers
         board = self._board = Board(segment.attach(descriptors[0]))
         lock = Lock(descriptors[0], board.journal)
         self._memories = Memories(board, lock)
@@ -231,7 +233,7 @@ class Launcher:
 
     def _exited(self, end: messages.Exited) -> None:
         role, rank = end.role, end.rank
-        # Until a new worker joins the run, its status is also LEFT. Such a worker has not finished.
+        # A new worker also has the status LEFT until it joins the run. That does not mean that it has finished.
         has_left = role == "worker" and self._board.gone[rank] == LEFT and rank not in self._coordinator.coming
         self._processes.ended(role, rank)
         if role == "worker":
@@ -239,7 +241,7 @@ class Launcher:
             self._reports.merger.left(rank)
             if self._failure is None:
                 self._checks.ended(rank)
-        if has_left:  # reports the end for the worker, which may have died too early to do so
+        if has_left:  # report "finished" on the worker's behalf: it may have died before it could
             self._decide(effects.MessageCame(role, rank, messages.Finished()))
             self._board.wake_all()
         self._decide(end)
@@ -250,7 +252,8 @@ class Launcher:
             self._take("launcher", 0, question)
             return messages.Scaled()
         if isinstance(question, messages.Interrupt):
-            if not self._interrupts.times:  # a second Ctrl-C would end the run without a checkpoint
+            # Count only one stop request: a second would end the run without a checkpoint.
+            if not self._interrupts.times:
                 self._interrupts.count(signal.SIGINT)
             return messages.Scaled()
         if isinstance(question, messages.MachineChanged):
@@ -271,7 +274,9 @@ class Launcher:
         return answer
 
     def _machine_changed(self, change: messages.MachineChanged) -> messages.Scaled:
-        """Adds the worker of a machine that is back, or gives up that of a lost machine without waiting for it."""
+        """Adds a machine's worker when the machine is back. When a machine is lost, drops its worker without
+        waiting.
+        """
         rank, whose = change.rank, ("worker", change.rank)
         if self._coordinator.has(rank) == change.is_back:
             return messages.Scaled()
@@ -334,7 +339,8 @@ class Launcher:
                 case effects.Tell(kind=kind, text=text, role=role, rank=about):
                     self._reports.note(kind, text, role, about)
                 case effects.Abort(role=role, rank=rank, failure=failure):
-                    self._fail(role, rank, failure)  # before workers stop, since only the first failure is reported
+                    # Record the failure before workers stop, since only the first failure is reported.
+                    self._fail(role, rank, failure)
                     if self._last_checkpoint.begin(role, failure, self._reports.trained_s):
                         self._give_up(rank)
                         self._processes.end_within(self._watch.stop_s)

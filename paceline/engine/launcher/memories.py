@@ -12,7 +12,7 @@ from paceline.protocol import messages
 
 
 class Memories:
-    """The shared memory of each collective call, such as ``run.wrap``. Calls are numbered in order."""
+    """The shared memory segments of collective calls, such as ``run.wrap``, indexed by the call's sequence number."""
 
     def __init__(self, board: Board, lock: Lock) -> None:
         self._board, self._lock = board, lock

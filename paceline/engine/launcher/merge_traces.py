@@ -27,7 +27,7 @@ def merge_traces(directory: Path) -> None:
         start = b'{"displayTimeUnit": "ms", "traceEvents": [\n'
         for rank, path in sorted(paths.items()):
             trace = msgspec.json.decode(path.read_bytes())
-            base_ns = trace.get("baseTimeNanoseconds", 0)  # the trace's times are relative to it
+            base_ns = trace.get("baseTimeNanoseconds", 0)  # the trace's timestamps are relative to this time
             origin_ns = base_ns if origin_ns is None else origin_ns
             for event in events_of(trace["traceEvents"], rank, (base_ns - origin_ns) / 1000):
                 file.write(start + msgspec.json.encode(event))
@@ -37,9 +37,9 @@ def merge_traces(directory: Path) -> None:
 
 
 def events_of(traced: list[dict[str, Any]], rank: int, later_us: float) -> Iterator[dict[str, Any]]:
-    """Yields the events of one worker's trace, with process IDs and times that fit the other workers' events.
+    """Yields the events of one worker's trace, with unique process IDs, and with times shifted by ``later_us``.
 
-    Torch's process IDs are the worker's own for its CPU threads, and 0, 1, ... for GPUs, the same in all workers.
+    Torch's traces use the worker's process ID for CPU threads, but the IDs 0, 1, ... for GPUs in every worker.
     """
     events = [event for event in traced if isinstance(event["pid"], int)]
     labels = {event["pid"]: event["args"]["labels"] for event in events if event["name"] == "process_labels"}
@@ -53,6 +53,6 @@ def events_of(traced: list[dict[str, Any]], rank: int, later_us: float) -> Itera
     for event in events:
         if event["pid"] in pids and not event["name"].startswith("process_"):
             event |= {"pid": pids[event["pid"]], "ts": event["ts"] + later_us}
-            if isinstance(event.get("id"), int):  # of an arrow between two events, which must be of one worker
+            if isinstance(event.get("id"), int):  # IDs link two events by an arrow, so they must differ between workers
                 event["id"] = event["id"] * MAX_WORKERS + rank
             yield event

@@ -25,7 +25,7 @@ from paceline.errors import HostError
 from paceline.memory.machine_limits import usable_cores
 
 _FLUSH_RECORDS = 256
-_NAME_BYTES = 200  # of the script's name in that of its run's folder, which may have 255 bytes
+_NAME_BYTES = 200  # most bytes of the script's name in the run folder's name, which is limited to 255
 
 
 class Recorder:
@@ -63,7 +63,7 @@ class Recorder:
         self.slow_worker = ""
         self.summary: events.Summary | None = None  # set by ``close``
         first_s: float | None = None  # seconds from the run's start to its first metric; None for a new run
-        self._samples_of_epochs = Counter[int]()  # epoch -> samples that were trained before the resume
+        self._samples_of_epochs = Counter[int]()  # epoch -> number of samples trained on before the resume
         for metric in events.read_records(metrics, events.Metric):
             self._count(metric)
             self._samples_of_epochs[metric.epoch] += metric.samples
@@ -97,7 +97,7 @@ class Recorder:
 
     @property
     def write_error(self) -> OSError | None:
-        """Why metrics or events cannot be written now. They are kept, and written later."""
+        """The error that currently prevents writing metrics or events, or None. Unwritten lines are retried later."""
         return self._metrics.error or self._events.error
 
     def write(self, record: events.Record) -> None:

@@ -19,13 +19,15 @@ def last_key(state: dict[str, Any], job: Job) -> int:
 
 
 def first_saved(job: Job) -> str:
-    """Returns what to tell the user when the first automatic checkpoint is saved; "" if the user chose the times."""
+    """Returns the message that announces the first automatic checkpoint; "" if checkpoints are not automatic."""
     command = "PACELINE_RESUME=last torchrun ..." if job.engine == "torchrun" else "paceline resume"
     return f"first checkpoint saved; whatever ends this run, `{command}` continues it" if job.saves_by_itself else ""
 
 
 def fill_board(state: dict[str, Any], board: Board, job: Job) -> None:
-    """Copies from the checkpoint ``state``: finished epochs, workers' positions in the next epoch, early stopping."""
+    """Copies a checkpoint's ``state`` to shared memory: the finished epochs, the workers' positions in the current
+    epoch, and the state of early stopping.
+    """
     for loader, known in enumerate(state["loaders"]):
         passes = known["passes"]
         # True if the epoch is divided among workers as before the checkpoint. Then each worker keeps its position.

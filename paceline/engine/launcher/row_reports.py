@@ -1,4 +1,4 @@
-"""Connects the launcher with the row servers of a run, once a worker has started them."""
+"""Connects the launcher to the servers that hold a run's embedding rows, once a worker has started them."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ from paceline.engine.checkpoint.saved_rows import RowHolder
 from paceline.engine.checkpoint.saver import Saver
 from paceline.protocol import messages
 
-_HOLDER = "paceline.embeddings.servers.row_hosts"  # imported by name: that folder builds on this one
+_HOLDER = "paceline.embeddings.servers.row_hosts"  # imported by name, to avoid a circular import
 
 
 class RowReports:
-    """``resume``: path of the checkpoint that the run continues from, or ""."""
+    """Collects warnings and failures from the servers that hold embedding rows. ``resume``: path of the checkpoint that
+    the run continues from, or "".
+    """
 
     def __init__(self, saver: Saver, resume: str) -> None:
         self._saver, self._resume = saver, Path(resume) if resume else None
@@ -28,7 +30,7 @@ class RowReports:
         self._holder.serve(told)
 
     def __iter__(self) -> Iterator[messages.Alarm | messages.Failed]:
-        """Yields the lines for the user, and the failures that end the run, since the last call."""
+        """Yields the embedding servers' warnings and fatal errors that have arrived since the last call."""
         while not self._reports.empty():
             yield self._reports.get()
 

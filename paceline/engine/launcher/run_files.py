@@ -25,7 +25,7 @@ class LineWriter:
             self._unwritten += lines
         self.error = None
         try:
-            while self._unwritten:  # a disk that becomes full takes a part of the bytes, and none the next time
+            while self._unwritten:  # on a nearly full disk, a write may be partial; the next one then raises
                 del self._unwritten[: self._file.write(self._unwritten)]
         except OSError as error:
             self.error = error
@@ -53,7 +53,7 @@ def replace_file(path: Path, parts: Iterable[bytes]) -> None:
 
 
 def overwrite(path: Path, data: bytes) -> None:
-    """Replaces a small file; if the disk is full, in the space that the file has already. Raises OSError."""
+    """Replaces a small file atomically, or overwrites it in place if that fails, as on a full disk. Raises OSError."""
     try:
         replace_file(path, [data])
     except OSError:
@@ -72,7 +72,7 @@ def cut_to_whole_lines(path: Path) -> None:
 
 @contextlib.contextmanager
 def begins_in(directory: Path) -> Iterator[None]:
-    """Raises HostError in place of an OSError: a run does not begin if its first files cannot be written."""
+    """Turns an OSError into a HostError. Wraps the first writes to the run's directory, without which no run starts."""
     try:
         yield
     except OSError as error:

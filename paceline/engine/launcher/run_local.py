@@ -68,9 +68,11 @@ def run_local(
 
     ``resume``: continue from this checkpoint, in the directory of the run that wrote it. ``asked``: the job as the user
     specified it, if ``job`` was adapted to the machine. ``watch``: called in this thread with each progress record.
-    ``report``: a pipe that tells the caller which remote processes connect. ``directory``: the run's, if the caller
-    has made it. If the run fails, raises a PacelineError after all processes have ended, such as ScriptError with the
-    user's traceback.
+    ``report``: a pipe that tells the caller which remote processes connect. ``directory``: the run's directory, if the
+    caller has created it.
+
+    If the run fails, raises a PacelineError after all processes have ended, such as ScriptError with the user's
+    traceback.
     """
     script, args = ("", ()) if isinstance(program, LaunchedFunction) else (str(program.path), program.args)
     if not sys.platform.startswith("linux"):
@@ -90,7 +92,8 @@ def run_local(
             for address in directory.glob(f"{GROUP}*"):  # else process groups would read addresses of dead workers
                 address.unlink()
             (directory / "logs").mkdir(exist_ok=True)
-            (directory / "summary.json").unlink(missing_ok=True)  # else the run would seem to have ended if it dies
+            # If this run is killed, the old summary would make it look finished.
+            (directory / "summary.json").unlink(missing_ok=True)
             overwrite(directory / "config.toml", config_file.dump(asked or job, script or None, args).encode())
         documents = resume.documents if resume is not None else None
         if documents is not None:
@@ -119,7 +122,8 @@ def run_local(
         opened.callback(channel.close)
         opened.enter_context(paused_together(zygote.pid))
         with begins_in(directory):
-            reports = UserReports(job, setup, directory, argv, records, documents)  # meanwhile ``zygote`` imports torch
+            # Runs while the child process imports torch.
+            reports = UserReports(job, setup, directory, argv, records, documents)
         descriptors = (board,) if payload is None else (board, payload)
         launcher = Launcher(setup, reports, zygote, channel, descriptors, interrupts)
         failure = _watched(launcher, records, watch)
@@ -178,7 +182,7 @@ def hash_seed(job: Job, resume: Loaded | None) -> str:
 
 
 def _start_zygote(threads: int, hash_seed: str) -> tuple[subprocess.Popen[bytes], Channel]:
-    """Starts the process that forks workers. A session of its own keeps Ctrl-C from reaching the process."""
+    """Starts the process that forks workers, in a new session so that the terminal's Ctrl-C does not reach it."""
     mine, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     root = str(Path(__file__).resolve().parents[3])
     variables = {"OMP_NUM_THREADS": str(threads), "OPENBLAS_NUM_THREADS": "1", "PYTHONHASHSEED": hash_seed}

@@ -30,7 +30,7 @@ from paceline.protocol.gradient_trend import danger
 
 Failure: TypeAlias = tuple[str, int, messages.Failed]  # role and rank of the process that failed, and its error
 RecordQueue: TypeAlias = "SimpleQueue[events.Record | None]"  # records to print; None marks the end of the run
-_MOST_NORMS = 200  # measurements of gradient norms that a new one is compared with
+_MOST_NORMS = 200  # number of recent gradient norm measurements that a new one is compared with
 _MOST_WAITING = 1000  # while more records than this wait to be printed, worker 0's output is held back
 
 
@@ -57,7 +57,7 @@ class UserReports(Recorder):
         self._log_path = directory / "logs" / "worker-0.log"
         self._printed = self._log_path.stat().st_size if self._log_path.exists() else 0  # bytes of log already shown
         self._log: IO[bytes] | None = None
-        self._norms: deque[Mapping[str, float | None]] = deque(maxlen=_MOST_NORMS)  # of each layer's gradient
+        self._norms: deque[Mapping[str, float | None]] = deque(maxlen=_MOST_NORMS)  # recent gradient norms, by layer
         self._has_warned_of_disk = False
         self._dangers = set[str]()  # kinds of problems with gradients that the user has been warned of
         self._decoder = getincrementaldecoder("utf-8")("replace")
@@ -68,7 +68,7 @@ class UserReports(Recorder):
     def now(self) -> float:
         return round(time.monotonic() - self._started_s, 6)
 
-    # --- while it runs ---
+    # --- during the run ---
 
     def note(self, kind: str, text: str, role: str = "", rank: int | None = None) -> None:
         self.write(events.Notice(self.now(), kind, text, role, rank))
@@ -116,7 +116,7 @@ class UserReports(Recorder):
             self.alarm(errors.warning(what, why=why, fix=f"free some space: df -h {self.directory}"))
 
     def _warn_of_gradients(self, metric: events.Metric) -> None:
-        """Warns once before a gradient vanishes, and once before one explodes."""
+        """Warns if a layer's gradient is about to vanish or explode; at most once for each of the two."""
         self._norms.append(metric.gradients)
         found = danger(self._norms)
         if found is None or found.kind in self._dangers:
@@ -155,7 +155,7 @@ class UserReports(Recorder):
         return errors.HostError(what, fix=f"tail {log}")
 
     def conclude(self, reason: str, failure: Failure | None, trained_samples: Iterable[int]) -> None:
-        """Reports the end of the run. ``trained_samples``: of each worker (``Board.trained_samples``)."""
+        """Reports the end of the run. ``trained_samples``: how many samples each worker has trained on."""
         for worker, samples in enumerate(trained_samples):
             self.merger.add_unreported(worker, samples)
         for metric in self.merger.ready(everything=True):

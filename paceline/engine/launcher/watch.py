@@ -29,7 +29,9 @@ Whose = tuple[str, int]  # role and rank of a process
 
 @dataclass
 class _Idle:
-    """A process that is idle since ``since_s``. ``seen``: its CPU time and I/O at time ``looked_s``."""
+    """Tracks a process that has been idle since ``since_s``. ``seen``: its CPU time and I/O as measured at
+    ``looked_s``.
+    """
 
     pid: int
     since_s: float
@@ -115,8 +117,9 @@ class IdleWatch:
 
     @property
     def stop_s(self) -> float:
-        """How long workers may take to stop after Ctrl-C, before they are killed. They stop between two steps, and then
-        save a checkpoint. The longest step so far counts with what the script did before it, such as an evaluation."""
+        """Seconds that workers may take to finish their step and save a checkpoint after Ctrl-C, before they are
+        killed. Grows with the longest step so far, including the script's work before that step, such as an evaluation.
+        """
         return max(_STOP_S, _LONGEST * max(self._board.longest_ns) / 1e9)
 
     def _look_at(self, whose: Whose, pid: int, now_s: float) -> str:
@@ -145,7 +148,9 @@ class IdleWatch:
         return ""
 
     def _lasts(self, what: tuple[Whose, str], value: object, now_s: float) -> float:
-        """Returns for how many seconds ``value`` has been the same; 0 if None. ``what``: process, value's name."""
+        """Returns for how many seconds ``value`` has been unchanged; 0 if it is None. ``what``: the key under which the
+        value is tracked, as (process, name).
+        """
         seen, since_s = self._since.get(what, (None, now_s))
         if value is None or seen != value:
             since_s = now_s
@@ -159,7 +164,8 @@ class DeadlockCheck:
 
     def __init__(self, board: Board, lock: Lock) -> None:
         self._board, self._lock = board, lock
-        self._since_s, self._asked_s = math.inf, -math.inf  # since when all workers wait; time of the last ``alarm``
+        # Since when all workers have been waiting, and when they were last asked to confirm that.
+        self._since_s, self._asked_s = math.inf, -math.inf
         self._places: dict[int, str] = {}  # worker -> the script line at which it waits
 
     def record(self, rank: int, message: messages.AnyMessage) -> None:
@@ -169,7 +175,7 @@ class DeadlockCheck:
     def find_deadlock(self, alive: Collection[Whose], now_s: float) -> messages.Failed | None:
         """Returns an error if all workers are in a deadlock, else None. Call this method several times a second."""
         if not self._all_wait(alive):
-            if now_s > self._asked_s + _ANSWER_S:  # before that, ``alarm`` may have woken them briefly
+            if now_s > self._asked_s + _ANSWER_S:  # ignores the brief wake-up that the launcher's own query causes
                 self._since_s = math.inf
             return None
         self._since_s = min(self._since_s, now_s)
@@ -186,7 +192,8 @@ class DeadlockCheck:
         workers = [rank for rank in range(board.width) if board.gone[rank] != LEFT or board.coming[rank]]
         members = [*workers, *(board.workers + rank for role, rank in alive if role == "server")]
         return (
-            any(board.parked[rank] != COLLECTIVES + 1 for rank in workers)  # else all wait for the launcher
+            # If all workers wait for the launcher's answer, that is no deadlock.
+            any(board.parked[rank] != COLLECTIVES + 1 for rank in workers)
             and all(("worker", rank) in alive for rank in workers)
             and all(board.asleep[member] == AWAITS_OTHERS for member in members)
         )

@@ -29,7 +29,8 @@ def main(descriptor: int, parent: int) -> None:
     die_with(parent)
     name_process("paceline:zygote")
     allocator.forget(os.environ)
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *SENT_BEFORE_THE_END):  # the launcher handles them
+    # The launcher handles these signals.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *SENT_BEFORE_THE_END):
         signal.signal(number, signal.SIG_IGN)
     channel = Channel(socket.socket(fileno=descriptor))
     given = StandardInput()

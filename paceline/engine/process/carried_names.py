@@ -1,7 +1,7 @@
-"""Finds the names that a script's loop carries from one batch to the next, and by which it then acts.
+"""Finds the variables of a script's loop that persist from batch to batch and affect what the script does.
 
-Reads the source and runs nothing. ``step`` is found in ``step += 1`` if it sets a learning rate or ends the loop. Not
-found are names that each epoch sets anew, and names that are only printed or logged.
+Analyzes the source and runs nothing. For example, ``step`` in ``step += 1`` is found if it sets a learning rate or ends
+the loop. Variables that each epoch resets, or that are only printed or logged, are ignored.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-# Functions and methods that only show or collect what they are given.
+# Names of functions and methods that only print, log or collect their arguments.
 _SHOWS = re.compile(
     "add(_(figure|histogram|images?|scalars?|text))?|append|critical|debug|display|error|extend|flush|info|"
     "log(_metrics?)?|print|reset|set_description|set_postfix(_str)?|track|update|warn(ing)?|write(row)?"
@@ -24,17 +24,19 @@ _Loop = ast.For | ast.AsyncFor | ast.While
 
 @dataclass(frozen=True)
 class Carried:
-    """Names that a function carries between batches, such as ``step`` and ``self.step``."""
+    """The variables whose values a function keeps from one batch to the next, such as ``step`` and ``self.step``."""
 
     names: tuple[str, ...] = ()
-    is_loop: bool = False  # False if the line is in no loop of this function
+    is_loop: bool = False  # True if the analyzed line is inside a loop of this function
     of_module: frozenset[str] = frozenset()  # names that a ``global`` statement makes variables of the module
     asked: tuple[str, ...] = ()  # objects that decide when the loop ends, such as ``stopper`` in ``if stopper(loss)``
 
 
 def find(tree: ast.Module, line: int, *, is_called_in_loop: bool) -> Carried:
-    """Returns what the function that contains ``line`` carries. ``is_called_in_loop``: a loop calls this function, so
-    only attributes and variables of the module outlast the call."""
+    """Returns the variables that persist between batches in the function that contains ``line``.
+
+    ``is_called_in_loop``: True if an outer loop calls this function, so that only attributes and globals persist.
+    """
     scope = _innermost(tree, line)
     loop = next((node for node in _statements(scope.body) if isinstance(node, _Loop) and _contains(node, line)), None)
     if loop is None and not is_called_in_loop:
@@ -56,7 +58,7 @@ def _contains(node: ast.stmt, line: int) -> bool:
 
 
 def _statements(body: Iterable[ast.stmt]) -> Iterable[ast.stmt]:
-    """Yields the statements, outer ones first, without those of functions and classes that are defined there."""
+    """Yields all nested statements, outer ones first. Does not descend into function and class definitions."""
     for node in body:
         yield node
         if not isinstance(node, _Function | ast.ClassDef):
@@ -69,14 +71,14 @@ def _statements(body: Iterable[ast.stmt]) -> Iterable[ast.stmt]:
 
 
 class _Flow:
-    """Follows which names statements compute from which others, in the order in which they run."""
+    """Data-flow analysis: records which variables each variable is computed from, in execution order."""
 
     def __init__(self) -> None:
         self._assigned: set[str] = set()  # names that have certainly been written so far
-        self._read_early: set[str] = set()  # names that are read before they are written, in some case
+        self._read_early: set[str] = set()  # names that may be read before they are written
         self._written: set[str] = set()
         self._sources: defaultdict[str, set[str]] = defaultdict(set)  # name -> names that it is computed from
-        self._acts: set[str] = set()  # names on which something depends that is not only shown
+        self._acts: set[str] = set()  # names that affect more than printing or logging
         self._ends: set[str] = set()  # names that decide when a loop ends
 
     def carried(self) -> set[str]:
@@ -90,7 +92,7 @@ class _Flow:
         return tuple(sorted(name for name in self._ends - self._written if "." not in name))
 
     def follow(self, body: Sequence[ast.stmt], guards: frozenset[str]) -> None:
-        """``guards``: names that decide whether these statements run."""
+        """Analyzes the statements in order. ``guards``: the variables that decide whether these statements run."""
         for node in body:
             self._follow(node, guards)
 
@@ -167,7 +169,7 @@ class _Flow:
 
 
 def _dotted(node: ast.AST) -> str:
-    """Returns ``step`` or ``self.step``; "" for other expressions."""
+    """Returns the dotted name of a variable or attribute, such as ``self.step``; "" for any other expression."""
     match node:
         case ast.Name(id=name):
             return name

@@ -57,8 +57,10 @@ class Context:
         return f"{self.role} {list(self.job.parties)[self.rank] if self.role == 'party' else self.rank}"
 
     def ring(self) -> None:
-        """Wakes the processes that wait for a change by this worker or by any worker, and lets in the workers that the
-        change has freed (``memory/roll.py``). Call this after the change, and before the next step."""
+        """Wakes the processes that wait for this worker or for any worker to change shared state. Workers that the
+        change has released take part in steps again (``memory/roll.py``). Call this after the change, and before the
+        next step.
+        """
         self.board.ring(self.rank)
         with self.lock:
             self.board.ring(self.board.common)
@@ -73,7 +75,8 @@ class CurrentWorker(Protocol):
 
 
 current: Context | None = None
-# For ``paceline.init``, in a process that Ray has started: (this worker or pipeline stage, the worker's other stages).
+# Set in a process that Ray has started, for ``paceline.init``: (this worker or pipeline stage, the worker's other
+# stages).
 place: tuple[Any, Any] | None = None
 worker: CurrentWorker | None = None  # this process's worker; None until the script calls paceline.init
 importing_main = False  # True while a worker imports the launching program's main module (run/launch.py)

@@ -42,13 +42,16 @@ def chosen_devices() -> list[torch.device]:
 
 
 def is_on_devices(devices: Iterable[torch.device]) -> bool:
-    """True if --layout spreads a model with parameters on these devices in the worker's own process, not over several
-    processes."""
+    """True if ``--layout`` splits a model with parameters on these devices across devices within the worker's process.
+    False if it splits the model across several processes.
+    """
     return any(device.type != "cpu" for device in devices) or bool(chosen_devices())
 
 
 def check_own(local_rank: int) -> None:
-    """Warns if this worker, which torchrun has started, computes on the first worker's GPU."""
+    """Gives a worker that torchrun has started its own GPU. If CUDA is already in use, only warns if the worker has
+    allocated memory on GPU 0, which belongs to another worker.
+    """
     if not torch.cuda.is_initialized():
         take_own(local_rank)
     elif local_rank and torch.cuda.device_count() > 1 and torch.cuda.memory_allocated(0):

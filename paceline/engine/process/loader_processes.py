@@ -1,5 +1,7 @@
-"""Keeps the processes of DataLoaders alive when SIGTERM reaches all processes of a job, as SLURM, systemd and torchrun
-send it. The workers then finish their step, and need the next batch for that."""
+"""Keeps DataLoader worker processes alive when SLURM, systemd or torchrun sends SIGTERM to all processes of a job.
+
+The training workers then finish their step, for which they may need another batch.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ from paceline.memory.system_calls import pidfd_open
 
 
 def keep_loaders() -> None:
-    """Makes loaders that this process iterates over from now on start such processes."""
+    """Patches ``DataLoader``, so that the loader processes that this process starts from now on ignore SIGTERM."""
     create = _MultiProcessingDataLoaderIter.__init__
 
     def create_lasting(iterator: Any, loader: DataLoader[Any]) -> None:
@@ -36,9 +38,11 @@ def keep_loaders() -> None:
 
 
 def _begin(given: Callable[[int], None] | None, worker: int, number: int) -> None:
-    """Runs in the loader's process. A function, not SIG_IGN, which programs that the data set starts would inherit."""
+    """Makes a DataLoader process ignore SIGTERM, then calls the script's ``worker_init_fn`` (``given``). Uses an empty
+    handler instead of SIG_IGN, which programs started by the data set would inherit.
+    """
     signal.signal(signal.SIGTERM, lambda *_: None)
-    try:  # torch only notices the end of a worker that has lived until this function returned
+    try:  # exit with the training process: torch misses its death if it dies during this function
         end_with(pidfd_open(worker))
     except ProcessLookupError:
         os._exit(1)
@@ -47,8 +51,9 @@ def _begin(given: Callable[[int], None] | None, worker: int, number: int) -> Non
 
 
 def end_with(process: int) -> None:
-    """Ends this process when the process with this pidfd ends. PR_SET_PDEATHSIG would also end this process when the
-    thread ends that forked it, and a script may train each epoch in a new thread."""
+    """Exits this process when the process with the pidfd ``process`` ends. PR_SET_PDEATHSIG is unsuitable: it fires
+    when the forking thread ends, and a script may train each epoch in a new thread.
+    """
 
     def watch() -> None:
         wait([process])
@@ -58,7 +63,7 @@ def end_with(process: int) -> None:
 
 
 def _end(iterator: weakref.ref[Any], process: Any) -> None:
-    """Ends a loader's process at once, as SIGTERM of its parent did. Torch must not report that as a failure."""
+    """Kills a DataLoader process, which ignores the SIGTERM of ``terminate()``. Keeps torch from reporting a crash."""
     owner = iterator()
     if owner is not None and owner._worker_pids_set:
         signal_handling._remove_worker_pids(id(owner))  # type: ignore[attr-defined]

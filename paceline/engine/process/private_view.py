@@ -1,8 +1,8 @@
 """Protects the user's files from a script that runs for ``paceline plan`` or ``--dry-run`` (``script_trial.py``).
 
-``cover_all`` mounts overlays: what the process writes, renames or deletes only changes a temporary folder.
-``copy`` and ``write_only_in`` serve where no overlay can be mounted, as in most containers: the process gets a copy of
-its folder, and can write nowhere else.
+``cover_all`` mounts overlay file systems, so that the process's writes, renames and deletions only change a temporary
+folder. Where no overlay can be mounted, as in most containers, ``copy`` gives the process a copy of its folder, and
+``write_only_in`` forbids writing elsewhere.
 """
 
 from __future__ import annotations
@@ -22,17 +22,20 @@ from pathlib import Path
 
 from paceline.memory.system_calls import check, libc
 
-_SYSTEM = ("/dev", "/proc", "/run", "/sys")  # devices, sockets and shared memory: every process uses the real ones
+_SYSTEM = ("/dev", "/proc", "/run", "/sys")  # folders with devices, sockets and shared memory; never overlaid or copied
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _MS_REMOUNT, _MS_BIND, _MS_REC, _MS_PRIVATE, _MS_RELATIME = 0x20, 0x1000, 0x4000, 0x40000, 0x200000
-MOST_FILES, MOST_BYTES = 2000, 200_000_000  # limits of ``copy``; further files become symbolic links
+MOST_FILES, MOST_BYTES = 2000, 200_000_000  # most files and bytes to copy; the rest become symbolic links
 _LANDLOCK_CREATE, _LANDLOCK_ADD, _LANDLOCK_RESTRICT = 444, 445, 446  # system call numbers, equal on all processors
 _PR_SET_NO_NEW_PRIVS = 38
 
 
 def cover_all(folder: Path, own: set[str]) -> None:
-    """Mounts overlays over all folders where the kernel allows this, and makes all other files read-only. ``own``: the
-    user's folders. Each gets its own overlay: in an overlay over a folder of another user, it would be read-only."""
+    """Mounts overlays over all folders where the kernel allows this, and makes all other files read-only.
+
+    ``own``: the user's folders. Each gets a separate overlay, because it would be read-only inside an overlay over
+    another user's folder.
+    """
     option = _own_mounts()
     (folder / "written").mkdir()
     opened = {path: os.open(path, os.O_PATH) for path in (str(folder / "run"), str(folder / "written"), *own)}
@@ -125,7 +128,9 @@ def is_system(path: str) -> bool:
 
 
 def copy(source: Path, root: Path) -> Path:
-    """Copies a folder to the same path below ``root``, where symbolic links stand for all other files of the system."""
+    """Copies the folder ``source`` to the same path below ``root``, and returns the copy's path. The other entries of
+    its parent folders become symbolic links to the originals.
+    """
     for parent in reversed(source.parents):
         own = root / parent.relative_to("/")
         own.mkdir(parents=True)

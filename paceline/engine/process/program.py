@@ -26,7 +26,7 @@ class Script:
 # Folders in the run's directory. A resumed run deletes them and writes them again.
 PARTIES = "parties"  # folder with the saved state of other data owners' processes, for a restart
 SERVERS = "servers"  # folder with the addresses of remote servers
-ROWS = "rows"  # folder with the addresses and the key of row servers
+ROWS = "rows"  # folder with the addresses and secret key of the embedding servers
 GROUP = "group-"  # prefix of the files with the addresses of process groups
 
 

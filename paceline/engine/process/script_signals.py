@@ -1,7 +1,7 @@
 """Delays the signal handlers of a worker's script until the current optimizer step is over.
 
-A handler may end the script. If that happened during a step, the worker would have to be replaced. So a SIGTERM that
-stops the whole run does not end a worker at once, either.
+A handler may end the script. If that happened during a step, the worker would have to be replaced. For the same reason,
+a SIGTERM that stops the whole run lets each worker finish its step.
 """
 
 from __future__ import annotations
@@ -19,15 +19,17 @@ SENT_BEFORE_THE_END = (signal.SIGUSR1, signal.SIGUSR2)  # signals that SLURM can
 _ALONE_S = 3.0  # if the run is not being stopped this long after a SIGTERM, the signal was for this worker alone
 
 _PACKAGE = Path(__file__).parents[2]
-# The package's folders that call the script. Any other file of the package on the stack may be within a step.
+# Folders of paceline whose code calls the user's script. If any other paceline file is on the call stack, an optimizer
+# step may be in progress.
 _CALLERS = (str(_PACKAGE / "engine" / "launcher"), str(_PACKAGE / "engine" / "process"), str(_PACKAGE / "examples"))
 _handlers: dict[int, Callable[[int, FrameType | None], Any]] = {}  # signal -> handler of the script
 _late: list[int] = []  # signals that arrived during a step
 
 
 class Termination:
-    """Handles SIGTERM in a worker. systemd and some job schedulers send it to all processes of a run at once. Then
-    workers ignore it, since they are to finish their step. A SIGTERM for this worker alone ends it."""
+    """Handles SIGTERM in a worker. If the whole run is being stopped, as by systemd or a job scheduler, the worker
+    ignores the signal and finishes its step. A SIGTERM sent to this worker alone ends it.
+    """
 
     def __init__(self, is_stopping: Callable[[], bool]) -> None:
         self._is_stopping, self._worker = is_stopping, os.getpid()

@@ -1,8 +1,8 @@
-"""Runs a user's script on trial: files and experiment trackers, such as W&B, stay unchanged.
+"""Runs a user's script as a trial, in which it cannot change files or write to experiment trackers such as W&B.
 
-``paceline plan``, ``--dry-run`` and every other command that runs a script only to learn something do so within
-``trial()``. The process that will run the script, or fork its workers, then calls ``enter``, which protects the files
-(``private_view.py``): by an OVERLAY where the kernel lets this user mount file systems, else by a COPY.
+``paceline plan``, ``--dry-run`` and other commands that only inspect a script run it inside ``trial()``. The process
+that runs the script, or forks its workers, then calls ``enter``. That protects the files (``private_view.py``) with an
+overlay mount if the kernel allows it, and otherwise with a copy of the script's folder.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ _TRACKERS: dict[str, str | None] = {
 }
 _TRIAL = "_PACELINE_TRIAL"  # environment variable, set during a trial: "overlay:FOLDER" or "copy:FOLDER"
 _START = "import sys; sys.path.append({root!r}); from paceline.engine.process.script_trial import enter; enter()"
-_CACHES = ("XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME")  # stay writable: to read a cache, libraries create lock files
+# Variables that name cache folders. These stay writable, since libraries create lock files even to read a cache.
+_CACHES = ("XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME")
 
 
 def trial() -> AbstractContextManager[Path]:

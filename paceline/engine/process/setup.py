@@ -22,7 +22,9 @@ class Role(msgspec.Struct, frozen=True):
 
 
 class Setup(msgspec.Struct, frozen=True):
-    """What each process of a run needs. A worker runs ``script`` or ``call``. ``threads``: how many torch starts."""
+    """The settings that each process of a run gets at its start. A worker runs the file ``script``, or else a function
+    whose main module ``call`` describes. ``threads``: number of torch's intra-op threads.
+    """
 
     job: dict[str, Any]
     directory: str
@@ -33,7 +35,7 @@ class Setup(msgspec.Struct, frozen=True):
     resume: str = ""  # path of the checkpoint that the run continues from
     trained: tuple[
         tuple[TrainedBatches, ...], ...
-    ] = ()  # for each loader: which batches were trained on before ``resume``
+    ] = ()  # for each loader, the batches trained on before the checkpoint
     roles: dict[str, Role] = {}  # "worker", "server" or "party" -> the function that replaces the default one
     scalings: Scalings = {}  # feature scaling (``Table.fit``) saved with the initial weights
 

@@ -18,10 +18,12 @@ from contextlib import suppress
 from paceline.memory.system_calls import memfd_create
 
 _ENDED = b"\x01"
-_READING, _ASKED = 0, 1  # positions of bytes, locked while a worker reads new input, and while worker 0 waits for input
-_CTRL_D, _ENDS = b"\x04", 1000  # the end-of-file character, and how many are sent: each program that reads uses up one
+# Offsets of two lock bytes: one is locked while a worker reads new input, the other while worker 0 waits for input.
+_READING, _ASKED = 0, 1
+# The end-of-file character, and how many are queued on a worker's dummy terminal; each read consumes one.
+_CTRL_D, _ENDS = b"\x04", 1000
 _LOOK_S = 0.5
-_PATIENCE = 4  # the user is told that a worker waits for input after _PATIENCE * _LOOK_S seconds
+_PATIENCE = 4  # number of polls without input after which the user is told that a worker waits for input
 
 
 class StandardInput:
@@ -30,7 +32,7 @@ class StandardInput:
     def __init__(self) -> None:
         self._given = fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, 3)
         self._read = memfd_create("paceline-input")
-        os.write(self._read, b"\x00")  # the first byte: _ENDED once the input has ended. Then comes the input
+        os.write(self._read, b"\x00")  # byte 0 is a flag, set once the input has ended; the input follows it
 
     def open(self, rank: int, is_interrupted: Callable[[], bool], waits: Callable[[], None]) -> None:
         """Sets ``sys.stdin`` of worker ``rank``. Programs that the script starts get no input, but see the terminal's

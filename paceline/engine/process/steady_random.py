@@ -1,5 +1,6 @@
-"""Replaces the random values that torch draws by constants, so that a sample's result does not depend on its place in
-the batch, or on the process that computes it."""
+"""Replaces torch's random values by constants, so that a sample's result depends neither on its index in the batch nor
+on the process that computes it.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +19,13 @@ class SteadyRandom(TorchDispatchMode):
         return False  # prevents an import of torch's compiler, which takes seconds
 
     def drew(self, count: int) -> None:
-        """Called for each operation that draws random values, with their number."""
+        """A hook for subclasses, called for each random operation. ``count``: how many values the operation draws."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if torch.Tag.nondeterministic_seeded not in func.tags:
             return func(*args, **(kwargs or {}))
         name = func._schema.name
-        if name == "aten::native_dropout":  # of accelerators, which keeps all values if it gets False for ``train``
+        if name == "aten::native_dropout":  # the dropout kernel of GPUs; ``train=False`` makes it keep all values
             self.drew(args[0].numel())
             return func(*args[:2], False)
         torch.default_generator.manual_seed(0)

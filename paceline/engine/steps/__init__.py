@@ -1,1 +1,1 @@
-"""Between two optimizer steps: counts samples, checks losses and gradients, and decides when training ends."""
+"""Bookkeeping between optimizer steps: counts samples, checks losses and gradients, and decides when training ends."""

@@ -1,11 +1,11 @@
-"""Makes torch's clipping by norm use the norm of the gradient that is averaged over all workers.
+"""Patches torch's gradient clipping to use the norm of the gradient averaged over all workers.
 
-With the norm of its own batch, each worker would scale its gradient by another factor, and n workers would not equal
-one process on the whole batch. So all workers scale by the norm of the averaged gradient. A gradient is sent only once,
-for the norm; the step then needs only the factor.
+With the norm of its own batch, each worker would scale its gradient by a different factor, and N workers would not
+match one process on the whole batch. A gradient is sent only once, for the norm; the step then needs only the clipping
+factor.
 
-``clip_grad_norm_`` gets parameters, so all workers measure the same optimizers, even if some gradients are missing.
-``get_total_norm`` gets gradients. If a worker has none, the other workers raise an error that names
+``clip_grad_norm_`` is given parameters, so all workers compute the norm for the same optimizers, even if some gradients
+are missing. ``get_total_norm`` is given gradients: if a worker has none, the other workers raise an error that names
 ``clip_grad_norm_``.
 """
 
@@ -32,7 +32,7 @@ class Measuring(Protocol):
     """The methods of a worker that clipping uses."""
 
     @property
-    def exchanges(self) -> Sequence[Any]: ...  # each has ``parameters``
+    def exchanges(self) -> Sequence[Any]: ...  # the wrapped optimizers; each has an attribute ``parameters``
 
     def norm(self, exchange: Any, chosen: bytes, order: float) -> float: ...
 
@@ -40,10 +40,10 @@ class Measuring(Protocol):
 
 
 class SentForNorm:
-    """An exchange whose gradients must be sent before the norm of the dense parameters of the same optimizer."""
+    """Base class for parameters on servers, whose gradients must be sent there before a gradient norm is computed."""
 
     def begin_norm(self) -> None:
-        """Called when the script asks for a norm that includes its parameters, before any part is computed."""
+        """Called before the computation of any gradient norm that includes this object's parameters."""
 
 
 @dataclass(frozen=True)
@@ -60,8 +60,11 @@ _registering = threading.Lock()
 
 
 def cell_of(wrapper: Any) -> types.CellType:
-    """Returns the closure cell with the original of a function that torch has decorated with ``no_grad``. Changing the
-    cell also changes functions that a script has imported before. Torch 2.6 to 2.14 have this decorator."""
+    """Returns the closure cell that holds the original of a function that torch has decorated with ``no_grad``.
+
+    Patching the cell also affects scripts that have already imported the function. Torch 2.6 to 2.14 use this
+    decorator.
+    """
     cell: types.CellType = wrapper.__closure__[wrapper.__code__.co_freevars.index("func")]
     return cell
 
@@ -138,10 +141,10 @@ def _shared() -> list[tuple[Measuring, Any]]:
 
 
 def _shares(parameters: set[int]) -> list[_Share]:
-    """Returns the wrapped optimizers that have these parameters, in the order in which they were wrapped.
+    """Divides the given parameter ids among the wrapped optimizers that own them, in the order of wrapping.
 
-    If several optimizers have a parameter, the one with most of the given parameters gets it, since this optimizer is
-    about to step. Of equals, the newest gets it.
+    A parameter that is in several optimizers goes to the one with most of the given parameters, since that one is about
+    to step. In a tie, it goes to the one wrapped last.
     """
     left, found = set(parameters), {}
     known = [(worker, exchange, set(map(id, exchange.parameters))) for worker, exchange in _shared()]
@@ -163,7 +166,8 @@ def _norm_of_all(
     not.
     """
     listed = [[p if id(p) in share.parameters else None for p in share.exchange.parameters] for share in shares]
-    # Row servers must get the same question from all workers, also from one that has not used a table.
+    # Always include embedding tables kept on servers, even without a gradient here: their servers must get the same
+    # norm request from all workers.
     chosen = [bytes(p is not None and (p.grad is not None or is_window(p)) for p in its) for its in listed]
     found, given = (
         sum(p is not None and p.grad is not None for its in listed for p in its),
@@ -187,4 +191,5 @@ def _norm_of_all(
             "`error_if_nonfinite=False`"
         )
     like = gradients[0] if gradients else shares[0].exchange.parameters[0]
-    return torch.full((), float(total), dtype=like.dtype, device=like.device)  # unlike a copy, does not wait for a GPU
+    # ``torch.full`` avoids the GPU synchronization that copying ``total`` to the device would cause.
+    return torch.full((), float(total), dtype=like.dtype, device=like.device)

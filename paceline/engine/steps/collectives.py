@@ -1,5 +1,7 @@
-"""Implements collective calls, which all workers make in the same order. They create shared memory, and copy worker 0's
-values to all workers."""
+"""Implements the collective calls that allocate shared memory and broadcast worker 0's values.
+
+All workers must make these calls in the same order.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ from paceline.params.table import TensorTable, checksum, differences, tabulate
 from paceline.protocol import messages
 from paceline.protocol.rounds import LEFT, Waiting
 
-# Copies a remote worker's values to its proxy. Called only if all other workers must get these values.
+# A callback that copies a remote worker's values to this host. It is called only if they must be broadcast.
 Fetch: TypeAlias = Callable[[], None]
 
 
@@ -37,7 +39,11 @@ class _Start(msgspec.Struct):
 
 
 class Collectives:
-    """``before_call``: called before each collective. ``script_waits_in``: returns the script's call and its line."""
+    """Makes one worker's collective calls: barriers, broadcasts and allocations of shared memory.
+
+    ``before_call`` runs before each call. ``script_waits_in`` returns a text such as ``run.sum at train.py:41``, for
+    messages about where the script waits.
+    """
 
     def __init__(
         self, context: Context, *, before_call: Callable[[], None], script_waits_in: Callable[[], str]
@@ -45,7 +51,7 @@ class Collectives:
         self._board, self._channel, self._rank, self._lock = context.board, context.channel, context.rank, context.lock
         self.number = 0
         self._before_call, self._script_waits_in = before_call, script_waits_in
-        self.keeps = False  # True if ``open`` must leave the memory's file descriptor open, in ``kept``
+        self.keeps = False  # True: ``open`` leaves the shared memory's file descriptor open, in ``self.kept``
         self.kept = -1
         self.takes_part = not context.board.deaths[context.rank]  # False in a restarted worker until it joins the run
 
@@ -59,8 +65,11 @@ class Collectives:
         *,
         keeps: bool = False,
     ) -> tuple[Any, bytes]:
-        """Returns memory that all workers share, and worker 0's ``spec``. Blocks until all workers have called this.
-        ``by_place``: ranges with an area for each worker. ``keeps``: leaves the memory's file descriptor open."""
+        """Allocates memory that all workers share. Returns it and the ``spec`` bytes that worker 0 has passed.
+
+        Blocks until all workers have called this. ``by_place`` lists the ranges that have an area for each worker, as
+        (start, bytes per worker, workers). ``keeps`` leaves the memory's file descriptor open.
+        """
         self._before_call()
         self.number += 1
         done = self._board.passes(COLLECTIVES)
@@ -102,21 +111,20 @@ class Collectives:
                 return message, descriptors[0]
             if not isinstance(message, messages.Kept):
                 raise Aborted("the run was stopped while workers shared a model")
-            for descriptor in descriptors:  # close the files of a message for a dead worker with this rank
+            for descriptor in descriptors:  # this message was meant for a dead worker with the same rank
                 os.close(descriptor)
 
     def barrier(self) -> None:
         self.ask("barrier", b"", 1, "a barrier")
 
     def count(self, name: str) -> int:
-        """Returns how many different names the workers have passed, apart from "". Blocks until all workers have called
-        it."""
+        """Returns the number of distinct non-empty ``name`` values over all workers. Blocks until all call it."""
         size = hashlib.sha256().digest_size
         own = hashlib.sha256(name.encode()).digest() if name else bytes(size)
         memory, _ = self.ask("names", b"", self._board.workers * size, "names to count")
         names = memoryview(memory)[: self._board.workers * size]
         start = self._rank * size
-        if not any(names[start : start + size]):  # otherwise a worker that was replaced has been counted
+        if not any(names[start : start + size]):  # a replacement worker keeps the name that its predecessor has stored
             names[start : start + size] = own
         self.barrier()
         return len({bytes(names[i : i + size]) for i in range(0, len(names), size)} - {bytes(size)})
@@ -127,17 +135,20 @@ class Collectives:
         checksums: list[int] | None = None,
         fetch: Fetch | None = None,
     ) -> list[int]:
-        """Sets these tensors to worker 0's values, in place. Blocks until all workers have called it.
+        """Broadcasts worker 0's values into these tensors, in place. Blocks until all workers have called it.
 
-        Usually all workers have the same values, perhaps a frozen model of gigabytes. So the workers compare checksums
-        first, and copy only tensors that differ on some worker; their places are returned. ``checksums``: of the
-        values that a worker on another host has; ``tensors`` are then only space for copies, which ``fetch`` fills.
+        Usually all workers have the same values already, perhaps a frozen model of gigabytes. So they compare checksums
+        first, and copy only tensors that differ on some worker. Returns the indices of the copied tensors.
+
+        For a worker on another host, pass the ``checksums`` of its values; ``tensors`` are then just buffers, which
+        ``fetch`` fills.
         """
         table = tabulate((name, 0, tensor) for name, tensor in tensors)
         mine = _Start(table, [checksum(tensor) for _, tensor in tensors] if checksums is None else checksums)
         marks_bytes = page_up(len(tensors))
         size = marks_bytes + max(table.offsets_bytes()[""], 1)
-        unused = (marks_bytes, size - marks_bytes, 0)  # the part for tensors takes no RAM until tensors are copied
+        # This range of shared memory takes no RAM until tensors are copied to it.
+        unused = (marks_bytes, size - marks_bytes, 0)
         memory, data = self.ask("copy", msgspec.msgpack.encode(mine), size, f"{len(tensors)} tensors", (unused,))
         first = msgspec.msgpack.decode(data, type=_Start)
         if first.table != table:
@@ -189,11 +200,10 @@ class Collectives:
         *,
         fetch: Fetch | None = None,
     ) -> None:
-        """Maps the shared memory of optimizer ``index``. The first worker also fills the memory. Raises ConfigError,
-        HostError.
+        """Maps the shared memory of optimizer ``index``; the first worker fills it. Raises ConfigError, HostError.
 
-        ``account``: called with each asynchronous step. ``attached``: called when the memory is mapped. ``before``:
-        the exchange that this one replaces. ``fetch``: copies the values of a worker on another host.
+        ``account``: called for each asynchronous step. ``attached``: called once the memory is mapped. ``before``: the
+        wrapped optimizer that this one replaces. ``fetch``: copies a remote worker's values to this host.
         """
         spec = exchange.spec
         what = f"{type(exchange.optimizer).__name__} over {spec.table.values} parameters"
@@ -233,7 +243,7 @@ class Collectives:
         def ask() -> bool | Waiting:
             if board.published >= number:
                 return True
-            # A dead worker that is not replaced is first marked as ``given_up``, and later as LEFT.
+            # Skip workers that have left, and dead ones that will not be replaced (``given_up`` is set before LEFT).
             first = next(w for w, gone in enumerate(board.gone) if gone != LEFT and not board.given_up[w])
             return False if first == self._rank else Waiting(board.common, f"worker {first} has not shared its model")
 

@@ -22,8 +22,9 @@ from paceline.protocol import messages
 from paceline.protocol.log import Entry
 from paceline.protocol.stopping import CHECK_ROUNDS, Stopping
 
-_IDLE_STEPS, _IDLE_S = 1000, 10.0  # a script that goes on after training is ended when both limits are exceeded
-_TRAINING, _DONE, _INTERRUPTED = 0, 1, 2  # whether and how a worker has ended training: values of ``Board.ended``
+# After training has ended, a script that keeps calling step() exits after both this many calls and seconds.
+_IDLE_STEPS, _IDLE_S = 1000, 10.0
+_TRAINING, _DONE, _INTERRUPTED = 0, 1, 2  # a worker's status: still training, finished, or stopped by Ctrl-C
 _GOES_ON = (
     "paceline: training has ended. The rest of the script's loop gets one batch per epoch and trains nothing: ignore "
     "what it prints. To end the loop: if run.finished: break\n"
@@ -35,7 +36,10 @@ class Leave(SystemExit):
 
 
 class FinalFile(Protocol):
-    """The file of ``--leave``. ``FinalWeightsFile`` (``run/weight_files.py``) has explanations."""
+    """Interface to the file in which the trained weights are saved at the end of a run (``--leave``).
+
+    ``FinalWeightsFile`` in ``run/weight_files.py`` implements and documents the methods.
+    """
 
     def keep_buffers(self) -> None: ...
 
@@ -52,12 +56,12 @@ class Ending:
         self._stopping = Stopping(job.steps, job.epochs, job.until_loss, job.patience)
         self._ended = _DONE if job.steps == 0 else _TRAINING
         self.departed = False  # True if this worker has left the run before the others
-        self._owes_interrupt = False  # the script must still get a KeyboardInterrupt
+        self._owes_interrupt = False  # True while a KeyboardInterrupt has still to be raised in the script
         self._ended_s, self._idle_steps = 0.0, 0
-        self._ended_in = 0  # number of the batch in which training has ended; 0: in none
+        self._ended_in = 0  # number of the batch during which training ended; 0 if there is none
         self._steps_together = job.pace.averages_gradients and context.pushing is None
         self._came_late = False  # True if training was over before this worker's last step was applied
-        self.final_file: FinalFile | None = None  # only with ``--leave``
+        self.final_file: FinalFile | None = None  # saves the trained weights at the end; None without ``--leave``
 
     @property
     def over(self) -> bool:
@@ -68,8 +72,11 @@ class Ending:
         return self._ended == _INTERRUPTED
 
     def may_follow(self, index: int) -> bool:
-        """True if the leading optimizer has just ended training, and optimizer ``index`` has still to step on the same
-        batch, as in a GAN. Always False with workers on several machines."""
+        """True if optimizer ``index`` may still step although training has just ended.
+
+        That is so if another optimizer ended training on the current batch, and this one has not stepped since, as in a
+        GAN. Always False with workers on several machines.
+        """
         in_batch = 0 < self._ended_in == self._progress.batches
         return in_batch and self._steps_together and self._progress.lead.is_to_follow(index)
 
@@ -79,7 +86,7 @@ class Ending:
         last real optimizer step is still allowed."""
         return self._idle_steps > 0 or self._came_late
 
-    # --- at paces with rounds ---
+    # --- synchronous modes: ``--pace sync`` and ``local`` ---
 
     def after_round(self, round_: Round) -> None:
         """Ends training, or requests a checkpoint, if that is due after this synchronous step."""
@@ -100,8 +107,8 @@ class Ending:
         self._saving.after(in_run, before, progress.step_number, shares=lowest, is_asked=then == SAVE)
         reason = self._stopping.after_round(progress.steps if self._pace.averages_parameters else in_run)
         look = reason is None and self._stopping.needs_loss and in_run % max(1, CHECK_ROUNDS // every) == 0
-        # Check the loss only if every worker took part in this step. A worker without data, or that has just joined,
-        # did not, and would miss a check that the others count.
+        # Check the loss only if every worker took part in this step. A worker that has no data or has just joined would
+        # miss the check, and then disagree with the others.
         if look and all(
             w in contributors or self._board.gone[w] or not rounds.counts(w, number) for w in range(self._board.width)
         ):
@@ -133,8 +140,10 @@ class Ending:
             self.end_training(reason)
 
     def _look_once(self, number: int, loss: float, samples: float) -> str | None:
-        """Checks the loss, or reads the result if another worker has checked it. Returns the reason to end training:
-        None to continue, "" if another worker has reported the reason."""
+        """Applies the loss-based stop rules once for all workers; workers that come later read the stored result.
+
+        Returns the reason to end training, None to continue, or "" to end without reporting a reason again.
+        """
         accounts = self._board.accounts
         at = self._progress.passes << 32 | number
         with self._lock:
@@ -145,7 +154,7 @@ class Ending:
                 return reason
             return "" if accounts.found else None
 
-    # --- at paces with a log: under the run's lock, once for all workers ---
+    # --- asynchronous modes: one worker calls these for all, under the run's lock ---
 
     def account(self, entry: Entry) -> None:
         """Adds up the losses, steps and samples of an asynchronous step. Ends training, or requests a checkpoint, if
@@ -168,7 +177,7 @@ class Ending:
         self._end_for_all(reason)
 
     def decide(self, loader: int, number: int) -> None:
-        """Checks, once for all workers, whether training ends after epoch ``number`` over the loader."""
+        """Decides once for all workers whether training ends after epoch ``number`` of this data loader."""
         board = self._board
         if board.decided[loader] >= number:
             return
@@ -204,7 +213,7 @@ class Ending:
             self._channel.send(messages.Ended(reason))
             self._board.wake_all()
 
-    # --- this worker's own end ---
+    # --- ending training on this worker ---
 
     def depart(self) -> None:
         """Ends training for this worker only, because it leaves the run."""
@@ -212,7 +221,7 @@ class Ending:
 
     @property
     def others(self) -> int:
-        """How other workers have ended training: _DONE or _INTERRUPTED; 0 if none has."""
+        """The highest end status of any worker: _INTERRUPTED (Ctrl-C), _DONE, or 0 if all still train."""
         return max(self._board.ended)
 
     def follow(self, *, interrupt: bool = False) -> None:
@@ -260,8 +269,10 @@ class Ending:
             raise KeyboardInterrupt
 
     def idle(self) -> None:
-        """Called at each optimizer step after training. The step has no effect. Ends a script that never stops, or that
-        the user interrupts."""
+        """Handles an ``optimizer.step()`` that comes after the end of training and has no effect.
+
+        Ends the script if it keeps looping for too long, or if the user presses Ctrl-C.
+        """
         if self._board.interrupt and not self.is_interrupted:
             self.stop_if_interrupted(_INTERRUPTED)
         if self._idle_steps == 0 and self._rank == 0:

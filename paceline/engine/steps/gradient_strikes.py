@@ -13,7 +13,8 @@ from paceline.protocol.strikes import IN_A_ROW, RECENT, Verdict, in_a_row, judge
 class Strikes:
     def __init__(self, context: Context) -> None:
         self._board, self._channel, self._rank = context.board, context.channel, context.rank
-        self._marks: dict[int, int] = {}  # optimizer -> bit mask of its last steps; 1: NaN or infinite gradient
+        # Optimizer index -> one bit for each recent step: 1 if the gradient was not finite.
+        self._marks: dict[int, int] = {}
 
     def check_gradient(self, index: int, exchange: Exchange, step: int) -> None:
         """Checks the last gradient. Raises Poisoned after too many NaNs, or Diverged if most workers have them."""

@@ -1,8 +1,8 @@
-"""Decides which optimizer's steps count as the run's, where a script has several.
+"""Decides which optimizer's steps count as the run's steps when a script has several optimizers.
 
-Stop rules, metrics and ``run.step`` follow one optimizer at a time, the leader. An optimizer takes the lead if it is
-the first to step after an epoch or a collective, or if it steps twice while the leader has not stepped. So a GAN's two
-steps a batch count as one, and a student that is trained after its teacher continues the teacher's count.
+Stop rules, metrics and ``run.step`` follow one optimizer at a time, the *leading* one. An optimizer takes the lead if
+it is the first to step after an epoch or a collective, or if it steps twice while the leading one has not stepped. So a
+GAN's two steps per batch count as one, and a student that is trained after its teacher continues the teacher's count.
 """
 
 from __future__ import annotations
@@ -15,23 +15,27 @@ from paceline.memory.lock import Lock
 from paceline.memory.segment import Memory
 
 SIZE_BYTES = 24
-# Indices into ``_shared``: the leading optimizer; steps of the run and of this optimizer when it began to lead.
+# Positions of three shared integers: the index of the optimizer whose steps are counted, and the run's and that
+# optimizer's step counts at the time when it took over.
 _INDEX, _IN_RUN, _THEN = range(3)
 
 
 class Leading:
-    """Knows which optimizer's steps count as the run's. Until ``share`` is called, this is the first optimizer."""
+    """Tracks which optimizer's steps count as the run's steps. It is the first one until ``share`` is called."""
 
     def __init__(self, exchanges: Sequence[Exchange], lock: Lock) -> None:
         self._exchanges, self._lock = exchanges, lock
         self._shared: Watched | None = None
-        self._known = (0, 0, 0)  # (_INDEX, _IN_RUN, _THEN) as this worker has last read them
+        # This worker's copy of (leading optimizer's index, run's steps and its own steps when it took the lead).
+        self._known = (0, 0, 0)
         self._is_first = True  # True if the next step is the first after an epoch or a collective call
         self._stepped: set[int] = set()  # optimizers that have stepped since the leading optimizer's last step
 
     def share(self, memory: Memory, segment: int, begin: tuple[int, int, int] | None) -> None:
-        """Publishes the leading optimizer to all workers in ``memory``. ``begin``: what ``tell`` returned for the
-        checkpoint that the run continues from."""
+        """Keeps the choice of the leading optimizer in the shared ``memory`` from now on.
+
+        In a resumed run, ``begin`` is the checkpoint's (optimizer index, run's step count, optimizer's step count).
+        """
         journal = self._lock.journal
         assert journal is not None
         journal.map(segment, memoryview(memory).cast("Q"))
@@ -47,13 +51,13 @@ class Leading:
             self._shared[place] = word
 
     def tell(self, pushes_a_step: int) -> tuple[int, int, int]:
-        """Returns, for a checkpoint: number of the leading optimizer, step counts of the run and of this optimizer."""
+        """Returns, for a checkpoint: (leading optimizer's index, run's step count, that optimizer's step count)."""
         number = self.exchange.number
         return self._known[_INDEX], self.in_run(number) // pushes_a_step, number // pushes_a_step
 
     @property
     def exchange(self) -> Exchange:
-        """The optimizer whose steps count as the run's. Until a resumed script has wrapped it, the last wrapped one."""
+        """The optimizer whose steps are counted; the last wrapped one if a resumed script has not wrapped it yet."""
         return self._exchanges[min(self._known[_INDEX], len(self._exchanges) - 1)]
 
     def in_run(self, number: int) -> int:
@@ -61,12 +65,12 @@ class Leading:
         return self._known[_IN_RUN] + number - self._known[_THEN]
 
     def reset_lead(self) -> None:
-        """Makes the next optimizer that steps the leading one. Call it on all workers at the same line."""
+        """Makes the run count the steps of whichever optimizer steps next. All workers call it at the same line."""
         self._is_first = True
         self._stepped.clear()
 
     def read_lead(self) -> None:
-        """Reads from shared memory which optimizer leads: another worker may have changed this."""
+        """Reads from shared memory which optimizer's steps the run counts: another worker may have changed this."""
         if self._shared is not None:
             self._known = self._shared[_INDEX], self._shared[_IN_RUN], self._shared[_THEN]
 
@@ -83,7 +87,10 @@ class Leading:
         return True
 
     def is_to_follow(self, index: int) -> bool:
-        """True if this is not the leading optimizer, and has not stepped since that one's last step in this epoch."""
+        """True if optimizer ``index`` has not stepped since the leading one last did in this epoch.
+
+        Always False for the leading optimizer itself.
+        """
         return index != self._known[_INDEX] and not self._is_first and index not in self._stepped
 
     def leads(self, index: int) -> bool:

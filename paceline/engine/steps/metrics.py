@@ -1,6 +1,6 @@
-"""Merges the metrics of all workers into one record a step.
+"""Merges the metrics of all workers into one record per step.
 
-Each worker sends a row for each step: 15 float64, the fields of ``Row`` from ``key`` on.
+For each step, each worker sends 15 float64 values: the fields of ``Row``, without ``stepped``.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import astuple, dataclass, field
 from paceline.events import Metric
 
 ROW = struct.Struct("=15d")
-GRADIENT = "gradient/"  # workers log the gradient norm of a layer under its name with this prefix
+GRADIENT = "gradient/"  # prefix of the metric names under which workers log each layer's gradient norm
 
 
 @dataclass
@@ -31,7 +31,7 @@ class Row:
     computing_s: float = 0.0
     waiting_s: float = 0.0
     exchanging_s: float = 0.0
-    staleness: float = 0.0  # how many steps were applied since the gradient's parameters were read
+    staleness: float = 0.0  # steps that were applied between reading the parameters and applying the gradient
     dropped: int = 0  # number of gradients before this step that were not applied
     bytes_sent: int = 0  # number of bytes sent over networks
     round_samples: float = 0.0  # samples of all workers in this step; 0 if unknown
@@ -48,7 +48,7 @@ class Spent:
     steps: float = 0.0
     busy_s: float = 0.0
     waiting_s: float = 0.0
-    exchanging_s: float = 0.0  # also in ``busy_s``
+    exchanging_s: float = 0.0  # seconds spent exchanging gradients and parameters; included in ``busy_s``
     samples: float = 0.0
 
     def add(self, row: Row) -> None:
@@ -104,24 +104,26 @@ class Merger:
     """Collects the workers' metrics in the launcher. Returns a step's record when all its workers have reported."""
 
     def __init__(self, started_s: float, *, after: int = 0, steps: int = 0) -> None:
-        """``after``, ``steps``: last ``Row.key`` and number of steps before the run was resumed; 0 in a new run."""
+        """For a resumed run, ``after`` is the last step number reported before, and ``steps`` the step count then."""
         self._started_s = started_s
         self._open: dict[int, _Round] = {}
         self._next = after + 1
         self._steps = steps
         self._values: dict[int, dict[str, float | None]] = {}
-        self._gradients: dict[int, list[tuple[str, float]]] = {}  # step -> layers and norms, of all workers
+        # Step -> (layer name, gradient norm) pairs from all workers.
+        self._gradients: dict[int, list[tuple[str, float]]] = {}
         self._behind: dict[int, _Behind] = {}  # epoch -> values logged after it
         self._time_s = 0.0  # seconds from the start of the run to the last reported step
         self._gaps = False
-        self._filled = set[int]()  # steps whose record already counts the samples of a worker that reports late
+        # Steps whose record already includes the samples of workers that have not reported yet.
+        self._filled = set[int]()
         self._samples: dict[int, float] = {}  # worker -> number of samples that it has reported
         self._unreported = 0  # samples that dead workers have trained on and not reported
-        self._epoch = 0  # last epoch in a record
+        self._epoch = 0  # highest epoch number in the records emitted so far
         self._told: dict[int, int] = {}  # worker -> the last step that it has reported
         self._shares_steps = False  # True if a step may have several gradients of one worker (``--pace async``)
         self.begun_s: float | None = None
-        self.spent: dict[int, Spent] = {}  # by worker
+        self.spent: dict[int, Spent] = {}  # rank -> time spent computing, waiting and exchanging
         self.dropped: dict[int, int] = {}  # worker -> number of its gradients that came too late
 
     def add(self, rows: bytes, worker: int) -> None:
@@ -140,7 +142,7 @@ class Merger:
             self.begun_s = min(begun_s, self.begun_s or begun_s)
 
     def log(self, step: int, values: dict[str, float]) -> None:
-        """Records worker 0's values, and the gradient norms of any worker."""
+        """Records the values that worker 0 has logged in a step, or the per-layer gradient norms of any worker."""
         norms = {name.removeprefix(GRADIENT): value for name, value in values.items() if name.startswith(GRADIENT)}
         if norms:
             self._gradients.setdefault(step, []).extend(norms.items())
@@ -162,8 +164,10 @@ class Merger:
         self.left(worker)
 
     def add_unreported(self, worker: int, trained_samples: int) -> None:
-        """Counts the samples in a dead worker's last metrics, which it had not sent. ``trained_samples``: all samples
-        that the worker's gradients had, since the start of the run; 0 if unknown."""
+        """Counts the samples that a dead worker trained on but never reported.
+
+        ``trained_samples`` is the worker's total since the start of the run; 0 if unknown.
+        """
         missing = trained_samples - round(self._samples.get(worker, 0.0))
         if missing > 0:
             self._samples[worker] = trained_samples
@@ -179,10 +183,10 @@ class Merger:
             yield Metric(self._steps, self._epoch, self._time_s, None, self._unreported, 0.0, 0.0, 0.0)
             self._unreported = 0
         behind = 0
-        if self._gaps:  # dead workers leave steps incomplete: report such a step when live workers are past it
+        if self._gaps:  # a worker has died, so some steps will never get all their reports
             whole = [key for key, merged in self._open.items() if len(merged.workers) >= merged.contributors]
             slowest = min(self._told.values(), default=0)
-            # Steps before ``behind`` stay incomplete: all live workers have reported later steps.
+            # Steps below this number get no more reports: all live workers have reported later steps.
             behind = max(*whole, slowest, 0) if self._shares_steps else min(max(whole, default=0), slowest + 1)
         for key in sorted(self._open):
             merged = self._open[key]

@@ -1,4 +1,4 @@
-"""Says what ``--batches-per-step`` refuses in a script, and what makes the result depend on the workers after all."""
+"""Error and warning messages for ``--batches-per-step``, whose result must not depend on the number of workers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _DEPENDS = "the result depends on the number of workers"
 _GUARD = "if run.stepped: ..."
 
 
-# --- what is refused ---
+# --- errors ---
 
 
 def accumulates() -> ConfigError:
@@ -61,7 +61,7 @@ def sums_before_step() -> ConfigError:
     )
 
 
-# --- what is told ---
+# --- warnings and notes ---
 
 
 def runs_more_often() -> str:
@@ -160,7 +160,7 @@ def other_processor(worker: int, there: str, here: str) -> str:
     )
 
 
-# --- the audit ---
+# --- messages of ``--audit``, which has several workers compute a gradient and compares the results ---
 
 
 def cannot_audit(worker: int, there: str, here: str) -> ConfigError:

@@ -31,8 +31,7 @@ class Periods:
         self._progress, self._ending, self._after_meeting = progress, ending, after_meeting
 
     def close_period(self) -> None:
-        """Averages the local steps so far with the other workers. At pace local, blocks until all workers with data
-        take part."""
+        """Shares the result of pending local steps early. At ``--pace local``, waits for all workers with data."""
         if not self._in_rounds:
             for index in self._open():
                 self._close(index)
@@ -49,7 +48,7 @@ class Periods:
         return [] if self._ending.over else [index for index, one in enumerate(self._exchanges) if one.in_period]
 
     def _next(self) -> int | Waiting | None:
-        """Returns which optimizer's parameters to average next. None if all local steps were averaged."""
+        """Returns the index of the optimizer whose parameters to average next; None if no local steps are pending."""
         open_ = self._open()
         if not open_:
             return None

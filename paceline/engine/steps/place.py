@@ -18,8 +18,9 @@ from paceline.protocol import messages
 _PACKAGE = Path(__file__).parents[2]
 _NOT_SCRIPTS = (str(_PACKAGE), str(Path(torch.__file__).parent), "<frozen")
 _EXAMPLES = str(_PACKAGE / "examples")  # these files are scripts, although they lie in the package
-_FRAMES = 4  # number of stack frames in the ID of a script line, so that calls through one helper function differ
-_CALLS = {"step": "optimizer.step", "one_pass": "the end of the epoch"}  # how messages to users name these functions
+_FRAMES = 4  # stack frames hashed to identify a call site; several, so that callers of one helper function differ
+# Paceline function -> its name in messages to the user.
+_CALLS = {"step": "optimizer.step", "one_pass": "the end of the epoch"}
 
 
 @cache
@@ -55,7 +56,7 @@ def _calls() -> tuple[str, tuple[tuple[str, int], ...]]:
 
 
 def tell_where_asked(context: Context, script_waits_in: Callable[[], str] = waits_in) -> None:
-    """Makes this worker report the line where its script waits, whenever ``Board.alarm`` wakes the worker."""
+    """Makes this worker tell the launcher on which line its script waits, each time an alarm wakes the worker."""
     board, hear, told = context.board, context.board.on_alarm, [""]
 
     def on_alarm(ask: Callable[[], object]) -> None:

@@ -1,8 +1,8 @@
-"""Counts from how many samples an optimizer's next gradient is computed. The average over workers is weighted by this.
+"""Counts the samples behind an optimizer's next gradient. This count is the worker's weight in the gradient average.
 
-The count has the samples read since the optimizer's last step, without samples whose gradients the script has cleared.
-``optimizer.zero_grad()`` clears the gradients of all batches before the current batch. Whether the current batch's
-gradient was cleared, too, or is still to be computed, is known when the next batch is read.
+It covers the samples read since the optimizer's last step, except those whose gradients the script has cleared.
+``optimizer.zero_grad()`` clears the gradients of all batches before the current one. Whether it also cleared the
+current batch's gradient, or came before its backward pass, is known only when the next batch is read.
 """
 
 from __future__ import annotations
@@ -23,11 +23,13 @@ def gradient_marks(parameters: Sequence[nn.Parameter]) -> list[tuple[int, int]]:
 class Weights:
     def __init__(self) -> None:
         self.samples = 0  # number of samples read for training so far
-        self._in_hand: dict[int, tuple[int, int]] = {}  # loader -> (samples before its current batch, batch size)
-        self._since: list[int] = []  # optimizer -> number of samples read before those of its next gradient
+        # Loader index -> (total samples read before its current batch, size of that batch).
+        self._in_hand: dict[int, tuple[int, int]] = {}
+        # For each optimizer: the total of samples read before the first batch of its next gradient.
+        self._since: list[int] = []
 
     def add_exchange(self) -> None:
-        """Registers an optimizer. The current batch counts for its first gradient, which may still be computed."""
+        """Registers an optimizer. The batch that the script has already read counts towards its first gradient."""
         self._since.append(min((before for before, _ in self._in_hand.values()), default=self.samples))
 
     def begin_batch(self, loader: int, samples: int) -> None:
@@ -35,8 +37,11 @@ class Weights:
         self.samples += samples
 
     def read_ahead(self, loader: int, samples: int, ahead: int) -> None:
-        """Called when the script computes on a batch of ``samples`` samples, and has read ``ahead`` more samples for
-        later, which do not count yet."""
+        """Corrects the sample count for a script that prefetches batches.
+
+        The script now computes on a batch of ``samples`` samples. The ``ahead`` samples that it has read beyond that
+        batch do not count yet.
+        """
         start, last = self._in_hand.get(loader, (self.samples, 0))
         begun = start + last - ahead - samples
         if begun < 0:
@@ -58,15 +63,17 @@ class Weights:
         self._since = [min(since, samples) for since in self._since]
 
     def samples_of(self, exchange: int) -> int:
-        """Returns from how many samples an optimizer's gradient was computed. If no samples were read since its last
-        step, the script steps again on the current batches, so these count."""
+        """Returns the number of samples behind the gradient of the optimizer with index ``exchange``.
+
+        If no samples were read since its last step, the script steps again on the current batches, so these count.
+        """
         return self.samples - self._since[exchange] or sum(samples for _, samples in self._in_hand.values())
 
     def restart_count(self, exchange: int) -> None:
         self._since[exchange] = self.samples
 
     def dropped(self, exchange: int, *, in_hand: bool) -> None:
-        """Called when the script has cleared gradients. ``in_hand``: True if the current batches' were cleared, too."""
+        """Stops counting samples whose gradients the script has cleared; with ``in_hand``, also the current batch."""
         since, kept = self._since[exchange], 0
         if not in_hand:
             kept = sum(samples for before, samples in self._in_hand.values() if before >= since)
@@ -74,11 +81,15 @@ class Weights:
 
 
 class Zeroing:
-    """Notices when the script clears gradients. Calls ``before()`` first, and then ``tell`` (``Weights.dropped``)."""
+    """Tracks the script's ``zero_grad`` calls, so that samples with cleared gradients are not counted.
+
+    Calls ``before()`` on each call, then ``tell(optimizer index, whether the current batch's gradient was cleared)``.
+    """
 
     def __init__(self, exchanges: Sequence[Any], tell: Callable[[int, bool], None], before: Callable[[], None]) -> None:
         self._exchanges, self._tell, self._before = exchanges, tell, before
-        self._marks: dict[int, object] = {}  # optimizer -> ``gradient_marks`` after its gradients were cleared
+        # Optimizer index -> ids and versions of its gradients right after zero_grad.
+        self._marks: dict[int, object] = {}
 
     def zeroed(self, exchange: int) -> None:
         self._before()
@@ -86,7 +97,7 @@ class Zeroing:
         self._marks[exchange] = gradient_marks(self._exchanges[exchange].with_windows)
 
     def zeroed_in(self, model: nn.Module) -> None:
-        """Called when a model's gradients were cleared. Ignores optimizers that have other parameters, too."""
+        """Handles ``model.zero_grad()`` for each optimizer whose parameters all belong to this model."""
         given = {id(parameter) for parameter in model.parameters()}
         for index, exchange in enumerate(self._exchanges):
             if all(id(parameter) in given for parameter in exchange.with_windows):
@@ -96,8 +107,7 @@ class Zeroing:
         self._marks.pop(exchange, None)
 
     def drawing(self) -> None:
-        """Called before the script gets its next batch. If no gradient was computed since the script cleared the
-        gradients, the last batch's gradient was cleared, too."""
+        """Before each new batch: discounts the previous batch if no backward pass has followed ``zero_grad``."""
         while self._marks:
             exchange, marks = self._marks.popitem()
             if gradient_marks(self._exchanges[exchange].with_windows) == marks:

@@ -17,7 +17,7 @@ class Skips(Protocol):
     def exchange(self, index: int, *, void: bool) -> object: ...
 
 
-# Wrapped optimizer -> (its worker, its number). Weak, since tests create many workers in one process.
+# Wrapped optimizer -> (its worker, its index). The references are weak, since tests create many workers in one process.
 _wrapped: weakref.WeakKeyDictionary[optim.Optimizer, tuple[weakref.ref[Skips], int]] = weakref.WeakKeyDictionary()
 _usual_step = GradScaler._maybe_opt_step
 

@@ -1,4 +1,4 @@
-"""Reads the numbers that a script's loop carries from batch to batch, such as its own count of steps."""
+"""Reads the numeric variables that a script's training loop keeps between batches, such as its own step counter."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from typing import Any
 from paceline.engine.process.carried_names import Carried, find
 from paceline.engine.process.user_traceback import is_users, is_users_module
 
-Number = bool | int | float | None  # None: a figure that the script has still to compute, such as its best loss
+Number = bool | int | float | None  # None: the script has not computed the value yet, such as its best loss
 
-_OPTIMIZED = 1  # flag of a function's code: its variables are not in a dict
+_OPTIMIZED = 1  # CO_OPTIMIZED in ``co_flags``: set for functions, whose local variables are not kept in a dict
 _SEES_VARIABLES = frozenset(("locals", "vars", "dir", "eval", "exec"))
 
 
 class ScriptNumbers:
-    """Call its methods while the script waits for its next batch."""
+    """Reads the training loop's numeric variables from the call stack. Use it while the script waits for a batch."""
 
     def __init__(self, is_left_out: Callable[[Any], bool]) -> None:
-        """``is_left_out``: True for objects whose attributes are not wanted."""
+        """``is_left_out`` returns True for objects whose attributes must not be read."""
         self._is_left_out = is_left_out
-        # The script's functions that carry numbers, outwards from the loop: code, its names, and how many calls lie
-        # between it and the one before. Found once in each epoch, since reading every call takes too long.
+        # The script's functions that keep numbers between batches, innermost first: (code object, variable names, stack
+        # frames from the previous entry). Found once per epoch, since inspecting every frame is too slow.
         self._places: list[tuple[CodeType, Carried, int]] = []
 
     def find(self) -> None:
-        """Finds the functions on the call stack whose loops carry numbers, and the names of these numbers."""
+        """Finds the script's functions on the call stack that keep numeric variables between batches."""
         frames, found, is_in_loop = list(_frames()), list[tuple[int, CodeType, Carried]](), False
         for place, frame in reversed(list(enumerate(frames))):
             if is_users(frame.f_code.co_filename):
@@ -42,9 +42,9 @@ class ScriptNumbers:
         self._places = [(code, names, place - last) for (place, code, names), last in zip(found, before, strict=True)]
 
     def numbers_by_name(self) -> dict[str, Number]:
-        """Returns the numbers by their names in the script, such as ``step`` and ``self.step``."""
+        """Returns the values of the loop's numeric variables by name, such as ``step`` or ``self.step``."""
         found = self._read()
-        if found is None:  # the script has read another loader elsewhere since ``find``
+        if found is None:  # the call stack has changed since the last ``find``, for example for another loader
             self.find()
             found = self._read()
         return found or {}
@@ -66,14 +66,16 @@ class ScriptNumbers:
 
 
 def is_number(value: object) -> bool:
-    """True for what a record holds: None or a plain number, but no NaN, which equals nothing, and at most 64 bits."""
+    """True for values that can be recorded: None, a bool, a 64-bit int, or a float other than NaN."""
     kind = type(value)
     return value == value if kind is float else value is None or (kind in (bool, int) and abs(value) < 2**63)  # type: ignore[arg-type]
 
 
 def variables() -> dict[str, Any]:
-    """Returns the variables of the script's functions that run now, and of its main module. In place of ``self``, it
-    returns the attributes."""
+    """Returns the variables of the script's running functions and of its main module, by name.
+
+    ``self`` is replaced by its attributes, such as ``self.model``.
+    """
     found: dict[str, Any] = {}
     for frame in _frames():
         code = frame.f_code
@@ -94,8 +96,11 @@ def attributes_of_users_object(item: Any) -> list[Any]:
 
 
 def _frames() -> Iterator[FrameType]:
-    """Yields the frames outside of the function that calls this. With its own frame among its variables, the frames and
-    all their variables, such as a loader's iterator, would stay in memory."""
+    """Yields the stack frames above the caller, innermost first.
+
+    Skips the caller's own frame: a frame that refers to itself would keep all frames and their variables, such as a
+    loader's iterator, in memory.
+    """
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
         yield frame
@@ -132,15 +137,17 @@ def _values(frame: FrameType, carried: Carried, is_left_out: Callable[[Any], boo
 
 
 def _variables(frame: FrameType, names: set[str], of_module: frozenset[str]) -> dict[str, Any]:
-    """Returns those of the variables ``names`` that exist."""
+    """Returns the values of the variables ``names`` in this stack frame, without those that are not defined."""
     code, held = frame.f_code, frame.f_globals
     if not code.co_flags & _OPTIMIZED:
         return {name: held[name] for name in names if name in held}
     found = {name: held[name] for name in names & of_module if name in held}
     if not _SEES_VARIABLES.isdisjoint(code.co_names):
-        return found  # before Python 3.13, reading a function's variables changes what its ``locals()`` has returned
+        # Skip the locals: before Python 3.13, reading ``f_locals`` changes the dict that the script got from
+        # ``locals()``.
+        return found
     own = frame.f_locals
     found |= {name: own[name] for name in names - of_module if name in own}
     if type(own) is dict:
-        own.clear()  # before Python 3.13 it is a copy that would keep the script's tensors in memory
+        own.clear()  # before Python 3.13, ``f_locals`` is a copy that would keep the script's tensors alive
     return found

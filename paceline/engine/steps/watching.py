@@ -21,7 +21,7 @@ class Watcher(Protocol):
         """Called before the script loads these parameters."""
 
     def loaded(self, parameters: Iterable[nn.Parameter]) -> None:
-        """Called after the script has loaded them."""
+        """Called after the script has loaded values into these parameters."""
 
 
 # Model -> workers to notify. Weak, since a worker also refers to its models.

@@ -1,7 +1,8 @@
 """Finds averages of the weights that a script computes itself, such as an exponential moving average of its model.
 
-Looks at the script's variables, three times after a restart, and at a few values of each tensor. What has the shapes of
-the trained parameters, lies near them, changes between two batches and is no plain copy of them is such an average.
+After a restart, it inspects the script's variables three times, and samples a few values of each tensor. A variable
+counts as an average if its tensors have the shapes of the trained parameters, are close to them but not equal, and
+change between two batches.
 """
 
 from __future__ import annotations
@@ -16,21 +17,24 @@ from torch import nn
 from paceline.engine.steps import script_numbers
 from paceline.params.table import is_remote
 
-_MOST = 8  # how many parameters are compared
-_LONG = 10_000  # a list of so many items holds data, not weights
+_MOST = 8  # at most this many parameters are compared with a candidate for an average
+_LONG = 10_000  # a list or dict with this many items is taken for data, not weights
 
 
 @dataclass(frozen=True)
 class _Copy:
-    holder: Any  # the script's variable
-    container: Any  # ``holder`` or one of its attributes
+    holder: Any  # the value of the script's variable through which the tensors were found
+    container: Any  # the module, dict or list with the tensors: ``holder`` or one of its attributes
     values: tuple[float, ...]
 
 
 class WeightAverages:
     def __init__(self, trained: Sequence[Sequence[torch.Tensor]], is_left_out: Callable[[Any], bool]) -> None:
-        """Call this and ``find`` while the script waits for its next batch. ``trained``: each optimizer's parameters;
-        averages of the first one's are found. ``is_left_out``: True for objects whose changes are kept."""
+        """Takes a first snapshot. Call this and ``find`` while the script waits for its next batch.
+
+        ``trained`` has each optimizer's parameters; only averages of the first optimizer's are found. ``is_left_out``
+        returns True for objects to ignore.
+        """
         self._parameters = [one for one in trained[0] if _is_readable(one)][:_MOST]
         self._trained, self._is_left_out = {id(one) for parameters in trained for one in parameters}, is_left_out
         self._look()
@@ -40,7 +44,7 @@ class WeightAverages:
         self._copies = dict(self._find_copies())
 
     def find(self) -> dict[str, Any]:
-        """Returns the averages that have changed since the last look, by the name of their variable."""
+        """Returns the weight averages that have changed since the last snapshot, by the name of their variable."""
         copies, weights = self._copies, self._weights
         self._look()
         return {
@@ -78,8 +82,10 @@ def _is_readable(tensor: torch.Tensor) -> bool:
 
 
 def _sample(tensors: Sequence[torch.Tensor], like: Sequence[torch.Tensor]) -> tuple[float, ...] | None:
-    """Returns the first and the last value of those tensors that have the shapes of ``like``, in this order. None if
-    one is missing."""
+    """Returns a small sample of ``tensors``: the first and last value of a tensor for each shape in ``like``.
+
+    Shapes are matched in order. Returns None if a shape has no match.
+    """
     left, values = iter(tensors), list[float]()
     for one in like:
         tensor = next((tensor for tensor in left if tensor.shape == one.shape), None)

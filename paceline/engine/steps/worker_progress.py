@@ -24,23 +24,23 @@ class Progress:
         self._board, self._rank = context.board, context.rank
         self.in_rounds = self._pace.meets_in_rounds
         self.workers = context.job.workers
-        # ``pushes_a_step``: how many gradients count as one step of the run. The number stays the same when workers
-        # join or leave, so that a step means the same number of samples.
+        # How many gradients count as one step of the run. The number stays the same when workers join or leave, so that
+        # a step always means the same number of samples.
         self.pushes_a_step = self.workers if self._pace.applies_on_arrival else 1
         self.weights = Weights()
         self.lead = Leading(exchanges, context.lock)
-        self._passes_before: dict[int, int] = {}  # loader -> number of the run's epochs before it was wrapped
+        self._passes_before: dict[int, int] = {}  # loader index -> epochs that the run had finished when it was wrapped
         self.batches = 0  # number of batches that the script has got
-        self.evaluated_from = -1  # value of ``batches`` when the last finished evaluation began; -1 if there was none
-        self.summed_at = -1  # value of ``batches`` at the last call of ``run.sum`` or ``run.mean``
-        self.samples_before: dict[int, int] = {}  # loader -> value of ``samples`` when its last pass began
+        self.evaluated_from = -1  # batch count at the start of the last finished evaluation; -1 if there was none
+        self.summed_at = -1  # batch count at the last call of ``run.sum`` or ``run.mean``; -1 before the first
+        self.samples_before: dict[int, int] = {}  # loader index -> total samples read when its last iteration began
         self.batch_samples = 1
         self.own_steps = 0  # number of steps of all optimizers of this worker
         self.steps = 0  # only with ``--pace local``: number of steps when parameters were last averaged
         self.passes = 0  # number of training epochs that the run has finished
         self.epoch = 0
-        # ``behind``: None within an epoch; after it, (number of the epoch, this worker's samples in the epoch). Never
-        # None with ``--steps 0``, as no epoch begins.
+        # Between two epochs: (number of the finished epoch, this worker's samples in it). None during an epoch. With
+        # ``--steps 0`` it is never None, as no epoch begins.
         self.behind: tuple[int, int] | None = (0, 0) if context.job.steps == 0 else None
         self.look = (0.0, 0.0)  # losses since the stop rules last checked them: (sum of loss * samples, samples)
         self.batch_stepped = self.batch_dropped = False
@@ -48,15 +48,19 @@ class Progress:
         self._unstepped = (0.0, 0.0)  # losses logged since the last step: (sum of loss * samples, samples)
         self._rows = bytearray()
         self._flushed_s = self._step_done_s = time.monotonic()
-        self._waited_s = 0.0  # value of ``Board.waited_s`` at ``_step_done_s``
-        self.computed_there_s = 0.0  # of this step, if the script runs on another machine and has measured it there
+        self._waited_s = 0.0  # this worker's total waiting time, in seconds, when the last step ended
+        # Seconds of computing for this step, as a remote worker has measured them on its own machine; else 0.
+        self.computed_there_s = 0.0
         self.computed_s = 0.0  # seconds that this worker has computed since it began, without waiting
         self._times_slower = context.job.slowed.get(context.rank, 1.0)
         self._longest_s = 0.0  # longest computing time between two steps
 
     @property
     def step_number(self) -> int:
-        """Number of steps of the run. In asynchronous modes, N gradients are a step if the run began with N workers."""
+        """The run's step count.
+
+        In asynchronous modes, N gradients count as one step if the run began with N workers.
+        """
         if not self._exchanges:
             return 0
         if self._pace.averages_parameters and self.lead.exchange.inner is not None:
@@ -81,7 +85,7 @@ class Progress:
         if self._pace.averages_parameters:
             self.steps = max((max(exchange.memory.clocks) for exchange in self._exchanges), default=0)
 
-    # --- what happens in the loop ---
+    # --- batches, losses and steps of the training loop ---
 
     @property
     def samples(self) -> int:
@@ -94,7 +98,8 @@ class Progress:
         self.batch_stepped = self.batch_dropped = False
         self.weights.begin_batch(loader, samples)
         self.batch_samples = samples
-        if self.own_steps:  # the first step may take long, as it may have to compile kernels
+        # Publish the batch in progress, but not before the first step, which may be slow as it compiles kernels.
+        if self.own_steps:
             self._board.in_hand[self._rank] = self.batches
 
     def end_batch(self) -> None:
@@ -144,7 +149,7 @@ class Progress:
         self.batch_dropped = True
 
     def count_step(self, round_: Round) -> None:
-        """Fills in the metrics of a step of the leading optimizer."""
+        """Fills in a step's metrics, for the optimizer whose steps count as the run's."""
         row = self.row
         row.stepped, row.epoch, row.staleness = True, self.epoch, round_.staleness
         row.key = -(-self.lead.in_run(round_.number) // self.pushes_a_step)
@@ -155,10 +160,10 @@ class Progress:
     # --- time ---
 
     def begin_step(self) -> None:
-        """Counts the time since the last step as computing time, except waiting for the norm of a gradient."""
+        """Adds the time since the last step to the computing time, minus any wait for a gradient norm."""
         waited_s = self._board.waited_s - self._waited_s
         computing_s = time.monotonic() - self._step_done_s - waited_s
-        if 0 < self.computed_there_s < computing_s:  # the rest was spent on exchanging gradients
+        if 0 < self.computed_there_s < computing_s:  # the time not measured as computing went into communication
             self.row.exchanging_s += computing_s - self.computed_there_s
             computing_s = self.computed_there_s
         if self._times_slower > 1:
@@ -174,7 +179,8 @@ class Progress:
     def end_step(self, round_: Round | None) -> None:
         row, now = self.row, time.monotonic()
         waited = round_.waiting_s if round_ is not None else 0.0
-        row.waiting_s += waited * (self.own_steps > 1)  # in the first step, some workers' scripts still prepare
+        # Do not count the wait in the first step, when other workers' scripts may still be starting up.
+        row.waiting_s += waited * (self.own_steps > 1)
         row.exchanging_s += now - self._step_done_s - waited
         self._step_done_s = row.time_s = now
         self._waited_s = self._board.waited_s

@@ -1,7 +1,6 @@
-"""Takes part in a run for one worker, in the run's shared memory: shares what the script wraps or loads, trains, and
-leaves the run.
+"""Connects one worker to the run through shared memory: shares what the script wraps or loads, and leaves at the end.
 
-All workers run the same script, so they reach wraps and ends of epochs in the same order.
+All workers run the same script, so they reach ``run.wrap`` calls and ends of epochs in the same order.
 """
 
 from __future__ import annotations
@@ -51,25 +50,31 @@ _ENDED_EARLY = warning(
 
 
 class LocalSeat(SeatSteps):
-    """Implements ``Seat`` (``seat.py``), whose docstrings explain the methods. Not thread-safe."""
+    """A worker's connection to the run through shared memory. Not thread-safe.
+
+    It implements the protocol ``Seat`` (``seat.py``), which documents the methods.
+    """
 
     has_ended = False
 
     def __init__(
         self, context: Context, keeper: Keeper | None = None, script_waits_in: Callable[[], str] = waits_in
     ) -> None:
-        """A proxy passes ``keeper`` and ``script_waits_in``, which ask the script in its other process."""
+        """If the script runs in another process, its proxy passes a ``keeper`` and ``script_waits_in`` that query it.
+
+        ``keeper`` saves and restores the script's state; ``script_waits_in`` returns the line where the script waits.
+        """
         collectives = Collectives(context, before_call=self._before_collective, script_waits_in=script_waits_in)
         super().__init__(context, keeper or Keeper(), collectives)
         self._loading = Loading(context)
-        # ``leave`` saves the trained weights when the last worker ends. Argument: parameter ``id`` -> newest value.
+        # Callback that saves the trained weights when the last worker ends. It gets {id(parameter): newest value}.
         self.leave: Callable[[dict[int, torch.Tensor]], None] | None = None
         self.closing = ExitStack()  # what to close when this worker has left the run
         self._sums: Sums | None = None
         self.rows = RowSeat(context, self.exchanges)
         self.saving.followed = self.rows.followed
 
-    # --- sharing: each is a collective, called by all workers in the same order ---
+    # --- collective calls: all workers make them in the same order ---
 
     def add_exchange(
         self,
@@ -82,8 +87,11 @@ class LocalSeat(SeatSteps):
         mark: int | None = None,
         fetch: Fetch | None = None,
     ) -> Exchange:
-        """``share``: no script uses these parameters, so they may be views of shared memory. ``mark``: hash of the
-        parameters, if their values are on another host. ``fetch``: as in ``Collectives.open``."""
+        """Wraps an optimizer, and shares its parameters and state with the other workers.
+
+        ``share``: no script uses these parameters, so they may be views of shared memory. If their values are on
+        another host, ``mark`` is their hash, and ``fetch`` copies them to this host.
+        """
         if self.batch_gradients is not None and self.exchanges and replaces is None:
             raise one_hash.second_optimizer()
         way = way_for(optimizer, with_rows, self.context, self._pace, self.collectives.count)
@@ -92,7 +100,7 @@ class LocalSeat(SeatSteps):
         index = len(self.exchanges) if replaces is None else replaces
         before = None if replaces is None else self.exchanges[replaces]
         if before is not None:
-            self.periods.close_period()  # averages the local steps so far, which the new memory would not have
+            self.periods.close_period()  # share pending local steps first, or they are lost with the old memory
 
         def attached() -> None:
             self.exchanges[index : index + 1] = [exchange]
@@ -114,7 +122,8 @@ class LocalSeat(SeatSteps):
         if replaces is None:
             self.progress.weights.add_exchange()
         if self.batch_gradients is not None and replaces is None:
-            exchange.memory.claims.withdraw(self.rank)  # the claim of a dead worker with this rank
+            # Releases any batch that a dead worker with this rank had claimed.
+            exchange.memory.claims.withdraw(self.rank)
         exchange.know(self.exchanges)
         return exchange
 
@@ -126,7 +135,7 @@ class LocalSeat(SeatSteps):
             self.ending.account(entry)
 
     def _share_lead(self) -> None:
-        """Tells all workers which optimizer's steps count as the run's, when a second optimizer is wrapped."""
+        """Lets all workers agree on which optimizer's steps the run counts. Called when a second one is wrapped."""
         resumed = self._checkpoint()
         memory, _ = self.collectives.ask("leading", b"", leading_optimizer.SIZE_BYTES, "which optimizer leads")
         before = None if resumed is None else resumed.state.get("leading")
@@ -187,7 +196,7 @@ class LocalSeat(SeatSteps):
                 leases.refill(*ledger)
 
     def _checkpoint(self) -> Resumed | None:
-        """Returns the checkpoint that the run continues from, or None if no worker needs this checkpoint any more.
+        """Returns the checkpoint that the run resumes from, or None if no worker needs it any more.
 
         The first worker that needs the checkpoint reads it. That may be a new worker, if the others have died. Once
         there is a later checkpoint, no worker needs this one.
@@ -203,7 +212,7 @@ class LocalSeat(SeatSteps):
             raise Leave
         self.passes.tell_left()
         self.passes.meet_left()
-        if self.catching_up.is_through:  # what the script wraps now is not in the checkpoint
+        if self.catching_up.is_through:  # the replay of finished epochs is over, so join the run before this call
             self._membership.join(self.passes.count)
             self.catching_up.restore_once()
         if not self.passes.count:
@@ -220,7 +229,7 @@ class LocalSeat(SeatSteps):
     # --- what the script loads ---
 
     def loading(self, index: int) -> None:
-        """Does nothing: shared memory has the values from before."""
+        """Does nothing: the values before the load need no backup, since shared memory still has them."""
 
     def loaded(self, index: int) -> None:
         self._load(self.exchanges[index], state=False)
@@ -235,7 +244,7 @@ class LocalSeat(SeatSteps):
             exchange.loads.keep_newest(state=state)
             return
         if self.catching_up.last is not None and exchange.loads.may_be_first(state=state):
-            self.counts()  # joins the run, and waits for workers that have not finished the epoch
+            self.counts()  # called for its effect: joins the run, and waits for workers still in the epoch
         if not state:
             self._loading.loaded(exchange)
         exchange.loads.share_loaded(state=state)

@@ -19,8 +19,8 @@ from paceline.engine.exchange.stepper import Applier, Stepper
 from paceline.engine.process.context import Context
 from paceline.memory.board import Board
 
-_EARLIER = 2  # steps before the profiler starts: the first ones allocate memory and compile kernels
-_WARM_UP = 1  # steps that the profiler then leaves out, since its own start takes time
+_EARLIER = 2  # steps to skip before the profiler starts: the first ones allocate memory and compile kernels
+_WARM_UP = 1  # profiler warm-up steps, which are not recorded because starting the profiler takes time
 
 _RANGES: tuple[tuple[type, str, str], ...] = (
     (Exchange, "push_and_pull", "paceline: exchange gradients"),
@@ -32,7 +32,7 @@ _RANGES: tuple[tuple[type, str, str], ...] = (
 
 
 class Recording:
-    """Call ``profile_step`` after each of this worker's steps, and ``write_trace`` when the script ends."""
+    """Profiles a few steps. Call ``profile_step`` after each step, and ``write_trace`` when the script ends."""
 
     def __init__(self, context: Context) -> None:
         self._path = context.directory / f"trace-{context.rank}.json"  # engine/launcher/merge_traces.py reads it
@@ -48,7 +48,7 @@ class Recording:
         elif self._profiler is not None:
             self._profiler.step()  # calls ``_write`` after the last step to record
         elif self._seen == _EARLIER:
-            os.environ.setdefault("KINETO_LOG_LEVEL", "6")  # the profiler would write to the script's stderr
+            os.environ.setdefault("KINETO_LOG_LEVEL", "6")  # keeps the profiler's log out of the script's stderr
             for owner, method, name in _RANGES:
                 usual = getattr(owner, method)
                 setattr(owner, method, _named(usual, name))
@@ -58,7 +58,7 @@ class Recording:
             self._profiler.start()
 
     def write_trace(self) -> None:
-        """Writes the steps recorded so far, if training has ended before the last one."""
+        """Stops the profiler early, if it still runs, and writes the steps that it has recorded so far."""
         if self._profiler is not None:
             if self._seen <= _EARLIER + _WARM_UP:
                 self._profiler.on_trace_ready = None

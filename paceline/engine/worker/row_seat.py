@@ -1,5 +1,8 @@
-"""Does for a worker with a ``paceline.Embedding`` what needs the coordinator's host: reads the steps that row servers
-must repeat, and exchanges the servers' addresses. ``embeddings/servers/worker_tables.py`` is the script's side."""
+"""The calls of a worker with a ``paceline.Embedding`` that must run on the coordinator's host.
+
+They exchange the addresses of the row servers (the processes that hold the embedding rows), and read which optimizer
+steps these servers must still apply. ``embeddings/servers/worker_tables.py`` is the script's side.
+"""
 
 from __future__ import annotations
 
@@ -24,26 +27,29 @@ _VALUE_BYTES = 1 << 20
 
 
 class RowCalls(Protocol):
-    """The part of a seat for embeddings on row servers."""
+    """What a worker needs from the run to use embedding tables that are kept on separate servers (row servers)."""
 
     def agree(self, name: str, value: bytes) -> bytes:
-        """Returns the first value that any worker of this run has given for ``name``; empty if there is none yet.
-        An empty ``value`` only asks."""
+        """Stores ``value`` under ``name`` unless a worker has stored one before, and returns the stored value.
+
+        An empty ``value`` only reads. The result is empty if no value is stored yet.
+        """
 
     def follow_steps(self, index: int) -> int:
-        """Declares that optimizer ``index`` has embeddings. Returns how many processes this worker has had before."""
+        """Registers that optimizer ``index`` trains embeddings. Returns how often this rank's process has died."""
 
     def serve_rows(self, told: bytes) -> None:
-        """Tells the launcher where the row servers are, and which tables they have."""
+        """Sends the launcher the addresses and tables of the embedding servers, encoded in ``told``."""
 
     def new_steps(self, index: int) -> RecentSteps:
-        """Returns the steps of optimizer ``index`` since the last call, as far as a row server may lack them."""
+        """Returns optimizer ``index``'s steps since the last call that an embedding server may not have applied."""
 
 
 class RowSeat(RowCalls):
     def __init__(self, context: Context, exchanges: Sequence[Exchange]) -> None:
         self._context, self._exchanges = context, exchanges
-        self.followed = dict[int, int]()  # optimizer with embeddings -> the last step that ``new_steps`` has returned
+        # Index of an optimizer with embeddings -> last step that ``new_steps`` has returned.
+        self.followed = dict[int, int]()
 
     def agree(self, name: str, value: bytes) -> bytes:
         if not _NAME.fullmatch(name) or len(value) > _VALUE_BYTES:
@@ -53,7 +59,7 @@ class RowSeat(RowCalls):
         path = self._context.directory / ROWS / name
         try:
             if value and not path.exists():
-                path.parent.mkdir(mode=0o700, exist_ok=True)  # it has the servers' key
+                path.parent.mkdir(mode=0o700, exist_ok=True)  # owner only: the folder holds the servers' secret key
                 with tempfile.NamedTemporaryFile(dir=path.parent, buffering=0) as file, suppress(FileExistsError):
                     file.write(value)
                     os.link(file.name, path)

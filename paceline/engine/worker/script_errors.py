@@ -1,4 +1,4 @@
-"""Explains errors of scripts that count on having all of the data, or whole batches."""
+"""Adds explanations to script errors that come from assuming all of the data, full batches, or torch.distributed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _NO_GROUP = "Default process group has not been initialized"
 
 
 def explained(failure: Failed, seat: LocalSeat) -> Failed:
-    """Returns ``failure``, an error of the script. Adds why it has failed and what to write, if that is known."""
+    """Returns the script's error ``failure``, with a cause and a fix added if it matches a known mistake."""
     job, what = seat.job, failure.what
     if failure.why or (job.batches_per_step or job.workers) == 1 or job.data == "own":
         return failure

@@ -1,10 +1,8 @@
-"""The interface between a worker and its *seat*. The worker handles the user's script; the seat takes part in the run.
+"""Defines ``Seat``, a worker's connection to the run: all calls that involve other workers or the launcher.
 
-    script -- Worker (worker.py) -- LocalSeat
-    script -- Worker (worker.py) -- RemoteSeat -- messages -- proxy: LocalSeat
-
-A ``LocalSeat`` (``local_seat.py``) uses the run's shared memory. On a machine without that memory, a ``RemoteSeat``
-(``hosts/remote_seat.py``) passes each call on to a ``LocalSeat`` in a proxy process beside the coordinator.
+``Worker`` (``worker.py``) handles the user's script and calls its ``Seat``. A ``LocalSeat`` (``local_seat.py``) uses
+the run's shared memory. On a machine without that memory, a ``RemoteSeat`` (``hosts/remote_seat.py``) forwards each
+call to a ``LocalSeat`` in a proxy process on the coordinator's host.
 """
 
 from __future__ import annotations
@@ -34,23 +32,26 @@ class SharedTensors(Protocol):
     """The tensors of a ``run.store``, whose optimizer updates them in shared memory."""
 
     def push(self) -> None:
-        """Sends the gradients. Waits until this worker's previous ones are applied."""
+        """Sends the tensors' gradients, after waiting until this worker's previous ones are applied."""
 
     def pull(self, place: int) -> None:
-        """Copies the newest value of tensor ``place`` to the script's."""
+        """Copies the newest shared value of the tensor with index ``place`` into the script's tensor."""
 
     def await_applied(self) -> None:
         """Waits until this worker's last gradients are applied."""
 
 
 class Seat(Protocol):
-    """Optimizers are numbered in the order of ``exchanges``."""
+    """A worker's connection to the run: all calls that involve other workers or the launcher.
+
+    An ``index`` argument is an optimizer's position in ``exchanges``, the list of wrapped optimizers.
+    """
 
     rank: int
     job: Job
     directory: Path
     keeper: Keeper  # saves and restores the script's own state
-    left_out: LeftOut | None  # finds what the script has not wrapped
+    left_out: LeftOut | None  # warns of models, optimizers and loaders that the script has not passed to run.wrap
 
     @property
     def exchanges(self) -> Sequence[ScriptOptimizer]:
@@ -64,12 +65,12 @@ class Seat(Protocol):
 
     @property
     def part(self) -> Part:
-        """This worker's part of the data."""
+        """Describes which shard of the data this worker reads."""
 
     @property
     def rows(self) -> RowCalls: ...
 
-    # --- what the run has decided ---
+    # --- state of the run ---
 
     @property
     def num_workers(self) -> int:
@@ -77,7 +78,7 @@ class Seat(Protocol):
 
     @property
     def is_first(self) -> bool:
-        """True on worker 0, or on the next one if worker 0 is lost for good: one worker must save the model."""
+        """True on the one worker that should save the model: the lowest rank that is not permanently lost."""
 
     @property
     def is_behind(self) -> bool:
@@ -96,7 +97,7 @@ class Seat(Protocol):
 
     @property
     def averaged(self) -> dict[int, float]:
-        """Worker -> weight of its gradient in the last average."""
+        """The weight of each worker's gradient in the last average, by rank."""
 
     # --- collectives: all workers make these calls in the same order ---
 
@@ -124,12 +125,12 @@ class Seat(Protocol):
     def barrier(self) -> None: ...
 
     def add_up(self, summand: Summand) -> Numbers:
-        """Returns the sum over all workers."""
+        """Returns the sum over all workers of the values that the script has passed to ``run.sum`` or ``run.mean``."""
 
     # --- steps ---
 
     def counts(self) -> bool:
-        """True if the script trains, and does not replay finished epochs. Joins the run first if necessary."""
+        """True if the script really trains, False while it replays finished epochs. Joins the run first if needed."""
 
     def may_step(self, index: int) -> bool:
         """Called before each step. Returns False if training is over, or the script replays finished epochs."""
@@ -139,23 +140,27 @@ class Seat(Protocol):
         to the script's. Returns True if this worker's gradient was applied. ``void``: takes part without a gradient."""
 
     def norm(self, index: int, chosen: bytes, order: float) -> float:
-        """Returns the norm of the averaged gradient. ``chosen``: a byte for each parameter, 1 if it counts."""
+        """Returns the norm of the averaged gradient. ``chosen`` has a byte per parameter: 1 to include it."""
 
-    # --- with ``--batches-per-step``: ``norm`` and ``step_optimizer`` follow once ``store_batch`` returns None ---
+    # --- ``--batches-per-step``: once ``store_batch`` returns None, call ``norm`` and ``step_optimizer`` ---
 
     def claim_batch(self, count: int, reads_ahead: bool) -> Turn:
-        """Returns this worker's first batch of the next step, which has ``count``. ``reads_ahead``: the worker should
-        get only the batches that it expects."""
+        """Claims this worker's first batch of the next step, which consists of ``count`` batches.
+
+        ``reads_ahead``: the worker prefetches data, so it should get only the batches that it expects.
+        """
 
     def store_batch(self, *, void: bool) -> Turn | None:
-        """Stores the gradient of the claimed batch. Blocks until the step has another batch for this worker, or has all
-        its gradients: then returns None."""
+        """Stores the gradient of the batch that this worker has claimed, and returns its next batch of the step.
+
+        Blocks until there is such a batch. Returns None once the step has the gradients of all its batches.
+        """
 
     def scale_step(self, factor: float) -> None:
-        """The script has clipped the step's gradient by this factor."""
+        """Records that the script has clipped the step's gradient by this factor."""
 
     def leave_step(self) -> None:
-        """The script does not train on the claimed batch."""
+        """Gives back the batch that this worker has claimed, because the script does not train on it."""
 
     # --- what the script loads ---
 
@@ -177,26 +182,29 @@ class Seat(Protocol):
         """Shows the user a message. ``kind``: see events.Notice."""
 
     def dropped(self, index: int, in_hand: bool) -> None:
-        """The script has zeroed gradients without a step. ``in_hand``: including the current batch's gradient."""
+        """Records that the script has zeroed gradients without a step. ``in_hand``: also the current batch's."""
 
     def computes(self, mark: int) -> None:
         """Reports a hash of this worker's first gradients. The launcher warns if two workers have the same."""
 
     def has_batch_norm(self) -> None:
-        """The script's model has batch norm. Only called with ``--balance``."""
+        """Reports that the script's model has batch norm, to warn about it. Only called with ``--balance``."""
 
     def check_left_out(self) -> None:
-        """Called before each batch. Warns the user of what the script has not wrapped, if the seat can know it."""
+        """Before each batch, warns of models, optimizers and loaders that the script has not wrapped, if known."""
 
     # --- the end ---
 
     def leaves(self, weights: FinalFile) -> None:
-        """``weights``: what the last worker must save when it ends (``--leave``). Calls its ``keep_buffers`` when
-        training ends, before the script's next batch; now if training has ended already."""
+        """Registers the file for the trained weights (``--leave``), which the last worker saves when it ends.
+
+        Calls ``weights.keep_buffers()`` when training ends, before the script's next batch; at once if training has
+        already ended.
+        """
 
     @property
     def has_ended(self) -> bool:
-        """True if nothing more can be reported to the run."""
+        """True once this worker can no longer send reports to the launcher."""
 
     def flush_metrics(self) -> None:
         """Sends the metrics of the last steps to the launcher."""
@@ -206,7 +214,10 @@ class Seat(Protocol):
 
 
 class Follower:
-    """Updates parameters that are in other processes: another data owner's, or row servers. This class does nothing."""
+    """Hooks that update parameters kept in other processes, such as embedding servers, along with each step.
+
+    In this base class, the hooks do nothing.
+    """
 
     def parameters(self, index: int) -> list[nn.Parameter]:
         """Returns the parameters of optimizer ``index`` that are in other processes."""
@@ -216,16 +227,16 @@ class Follower:
         """Called when the script has changed which parameters an optimizer trains. Raises ConfigError."""
 
     def measuring(self, index: int) -> None:
-        """Called before each norm of the averaged gradient."""
+        """Called before the norm of optimizer ``index``'s averaged gradient is computed."""
 
     def measured(self, index: int) -> None:
-        """Called after that norm. ``Seat.averaged`` then has the weights of the gradients in it."""
+        """Called after a gradient norm was computed. ``Seat.averaged`` then has each worker's weight in it."""
 
     def loaded_state(self, index: int) -> None:
         """Called when the script has loaded or cleared the state of an optimizer."""
 
     def send_gradients(self, index: int, *, void: bool) -> None:
-        """Called before each step, when the gradients are clipped. ``void``: the step does not use them."""
+        """Called before each step, after gradient clipping. ``void``: the step does not use this worker's gradients."""
 
     def follow_step(self, index: int, averaged: dict[int, float]) -> None:
         """Called after each step. ``averaged``: worker -> weight of its gradient in the average."""

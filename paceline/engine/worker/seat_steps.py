@@ -1,4 +1,4 @@
-"""Takes one worker's part in the run's steps. docs/design/a-step.md follows a step."""
+"""Runs one worker's side of each optimizer step. docs/design/a-step.md walks through a step."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class SeatSteps(Parts):
-    """The part of ``LocalSeat`` (``local_seat.py``) that takes steps."""
+    """The optimizer-step methods of ``LocalSeat``, a worker's connection to the run through shared memory."""
 
     def __init__(self, context: Context, keeper: Keeper, collectives: Collectives) -> None:
         super().__init__(
@@ -54,15 +54,17 @@ class SeatSteps(Parts):
         self.sizes = self.passes.balance
         self.part = replace(Part.of_worker(context.job, context.rank, context.trained), sizes=self.sizes)
         self._board.on_alarm = self._membership.hear
-        self.left_out: LeftOut | None = None  # None if the script runs in another process
+        # Warns of objects that were not wrapped; None if the script runs in another process.
+        self.left_out: LeftOut | None = None
         self._strikes = Strikes(context)
         self._losses, self._epoch_losses = LossWatch(context, most=16), LossWatch(context, most=3)
         self._samples_at_step = 0  # number of samples read before the last optimizer step
-        self._has_just_joined = False  # True in the first step after joining the run, whose gradient was dropped
+        # True in the first step after joining mid-run; that step's gradient gets weight 0.
+        self._has_just_joined = False
         self.averaged: dict[int, float] = {}  # worker -> weight of its gradient in the last average
         self.recording: Recording | None = None
         if self.job.profile:
-            from paceline.engine.worker.record_trace import Recording  # imports torch's profiler
+            from paceline.engine.worker.record_trace import Recording  # imported late, since it loads torch's profiler
 
             self.recording = Recording(context)
 
@@ -131,11 +133,13 @@ class SeatSteps(Parts):
         self.progress.begin_step()
         self.progress.start_clock()
         turn = self._gradients.store(self.progress.batch_samples, void=void)
-        self._samples_at_step += self.progress.batch_samples * self._gradients.has_repeated  # they count only once
+        # A batch that was recomputed only to check another worker's gradient does not count its samples again.
+        self._samples_at_step += self.progress.batch_samples * self._gradients.has_repeated
         return turn
 
     def scale_step(self, factor: float) -> None:
-        self._gradients.factor = max(factor, sys.float_info.min)  # a slot's header has 0 for no factor
+        # The factor must be above 0, since 0 in shared memory means "not clipped".
+        self._gradients.factor = max(factor, sys.float_info.min)
 
     def leave_step(self) -> None:
         self._gradients.withdraw()
@@ -158,7 +162,8 @@ class SeatSteps(Parts):
         if not self.counts():
             return False
         if not self.passes.count:
-            self.passes.border()  # with loaders, this is called before each new batch
+            # Save a due checkpoint and let workers join or leave. With loaders, this runs before each batch instead.
+            self.passes.border()
         if not self.progress.in_rounds and self._board.interrupt:
             ending.follow(interrupt=True)
         return True
@@ -225,7 +230,7 @@ class SeatSteps(Parts):
             if self._board.owes:
                 self._membership.hear()
             self.ending.after_round(round_)
-            if not self.passes.count:  # without loaders, no next batch raises KeyboardInterrupt
+            if not self.passes.count:  # with loaders, KeyboardInterrupt is raised at the next batch instead
                 self.ending.raise_if_interrupted()
 
     def norm(self, index: int, chosen: bytes, order: float) -> float:
@@ -239,7 +244,7 @@ class SeatSteps(Parts):
         return norm
 
     def counts(self) -> bool:
-        """True if the script trains, and does not replay finished epochs. Joins the run first if necessary."""
+        """True if the script really trains, False while it replays finished epochs. Joins the run first if needed."""
         if self.catching_up.is_muted or self.catching_up.is_behind:
             return False
         return self.catching_up.joined or self._membership.join(self.passes.count)

@@ -2,9 +2,10 @@
 
 Worker 0 has a thread for each other worker. The thread reads the batches that the other worker would read itself.
 
-    question: [kind, epoch, True with ``--assign lease``]
-    kind:     "length" of the loader, "dealt": batches in the shard, "begin" an epoch, "next" batch
-    answer:   (batch, number of its samples), or a number, or None at the end; or [type of the error, message]
+A request is [kind, epoch, True with ``--assign lease``]. The kinds are "length" (of the loader), "dealt" (number of
+batches in the worker's shard), "begin" (an epoch) and "next" (batch).
+
+The reply is (batch, number of its samples), a number, None at the end of the epoch, or [error type, message].
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _PATIENCE_S = 60.0  # how long worker 0 waits for the other workers to connect
 
 
 class _Elsewhere:
-    """Stands for another worker while worker 0 reads a loader's batches for that worker."""
+    """A stub that gives a loader another worker's epoch number, while worker 0 reads batches for that worker."""
 
     now = 0
 
@@ -71,7 +72,10 @@ class Reader:
         self._threads: list[threading.Thread] = []
 
     def accept(self, leases: dict[int, LeaseCalls | None]) -> None:
-        """Waits until the other workers have connected. ``leases``: rank -> reserved batches, or None."""
+        """Waits until the other workers have connected, and starts a thread for each.
+
+        ``leases`` maps each of their ranks to its handle for claiming batches with ``--assign lease``, else to None.
+        """
         for _ in leases:
             connection, _ = self._listener.accept()
             _, user, _ = _PEER.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
@@ -86,9 +90,10 @@ class Reader:
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def in_turn(self, loader: Any) -> Any:
-        """Makes worker 0's own loader and the threads that read for other workers take turns."""
+        """Makes worker 0's own loader read under the same lock as the threads that read for other workers."""
         dealing = loader._paceline
-        dealing.whole = None  # only worker 0 could read the whole loader, but all workers must do the same
+        # Disable reading the unsharded loader: only worker 0 could, and all workers must behave alike.
+        dealing.whole = None
         batches = dealing.batches
 
         def one_by_one(leases: LeaseCalls | None, skip: int = 0, /) -> Iterator[tuple[Any, int]]:
@@ -119,7 +124,7 @@ class Reader:
                     with self.turn:
                         if loader is None:
                             loader = self._read(rank, passes)
-                            # Not from the random numbers of worker 0's script, which runs meanwhile.
+                            # Use a separate generator: worker 0's script uses the global RNG at the same time.
                             loader.seeds = torch.Generator().manual_seed(self._seed + rank)
                         passes.now = epoch
                         if kind == "length":

@@ -1,7 +1,7 @@
-"""Follows the script through the batches of a step, with ``--batches-per-step`` (docs/design/one-hash.md).
+"""Tracks the batches that a worker computes within one step of ``--batches-per-step`` (docs/design/one-hash.md).
 
 The script calls ``optimizer.step()`` after every batch. If the step has another batch for this worker, the call only
-stores the gradient. What follows a step, such as a schedule, then does nothing.
+stores the gradient, and a ``scheduler.step()`` after it does nothing.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from paceline.protocol.batch_claims import Turn
 
 @dataclass
 class _InHand:
-    """The batch that the script computes."""
+    """The state of the batch that the script is working on."""
 
-    is_stored: bool = False  # True once its gradient is stored
+    is_stored: bool = False  # True once the batch's gradient is stored for the step
     is_over: bool = False  # True once the script has called ``optimizer.step()``
-    next: Turn | None = None  # once it is stored: this worker's next batch of the same step
-    marks: object = None  # ``gradient_marks`` when the gradient was stored, or clipped since
-    is_all: bool = True  # False if the last norm has left out parameters
-    factor: float | None = None  # by which the script has clipped the gradient since
+    next: Turn | None = None  # this worker's next batch of the same step; set when the gradient is stored
+    marks: object = None  # ids and versions of the gradients when last stored or clipped, to detect later changes
+    is_all: bool = True  # False if the last gradient norm left out a parameter that has a gradient
+    factor: float | None = None  # clipping factor applied since the gradient was stored; None if not clipped
 
 
 class StepTurns:
-    """Implements ``Turns`` (``data/step_batches.py``)."""
+    """With ``--batches-per-step``, picks this worker's batches of each step and stores their gradients."""
 
     def __init__(self, seat: Seat) -> None:
         self._seat = seat
@@ -43,12 +43,12 @@ class StepTurns:
         self.stepped = True  # False if the last ``optimizer.step()`` has only stored a gradient
         self.is_spare = False  # True if the gradient of the last batch is not needed
         self._steps = 0  # how often the script has called ``optimizer.step()``
-        self._steps_before = 0  # before the current pass
-        self._epochs = 0  # number of passes in training mode, also replayed ones
+        self._steps_before = 0  # number of ``optimizer.step()`` calls before the current iteration over the loader
+        self._epochs = 0  # number of training epochs so far, including those replayed after a restart
         self._told: set[str] = set()
-        self._has_stored = False  # True once ``stepped`` was False
-        self._schedulers = WeakSet[LRScheduler]()  # those that the script had when its last epoch began
-        self._has_left = False  # True if the script has left a loop within a step
+        self._has_stored = False  # True once any ``optimizer.step()`` has only stored a gradient, without updating
+        self._schedulers = WeakSet[LRScheduler]()  # learning-rate schedulers found at the start of an epoch so far
+        self._has_left = False  # True if the script has left its batch loop before a step had all its batches
 
     # --- the loader ---
 
@@ -81,30 +81,31 @@ class StepTurns:
             turn = hand.next
 
     def end_pass(self) -> None:
-        """Called after each pass in training mode. All workers then draw the same random numbers."""
+        """Called after each training epoch. Reseeds the RNGs, so that all workers draw the same random numbers."""
         self._has_left, self.stepped, self._hand = self._has_left or not self.stepped, True, None
         self._epochs += 1
         seed_draws(~self._seat.job.seed, 2 * self._epochs + 1)
 
     def check_left(self) -> None:
-        """Warns if the script has left its last loop within a step, and was not ended by an exception there."""
+        """Warns if the script has left its batch loop before a step had all its batches."""
         if self._has_left:
             self._tell_once(one_hash.leaves_step())
 
     # --- the optimizer ---
 
     def norm(self, chosen: bytes, order: float) -> float:
-        """Returns the norm of the step's gradient; of this batch's if this worker has another batch of the step."""
+        """Returns the norm of the whole step's gradient, or only of this batch's if this worker has more batches."""
         hand, pairs = self._hand, list(zip(self._seat.exchanges[0].parameters, chosen, strict=True))
         if hand is not None and not hand.is_over:
             hand.is_all = all(counts or parameter.grad is None for parameter, counts in pairs)
             if self._store(hand, void=False):
-                of_step = bytes([1]) * len(chosen) if hand.is_all else chosen  # other batches may have more gradients
+                # Include all parameters: other batches of the step may give gradients to more of them.
+                of_step = bytes([1]) * len(chosen) if hand.is_all else chosen
                 return self._seat.norm(0, of_step, order) * (1.0 if hand.factor is None else hand.factor)
         return norm_of([rows_of(parameter.grad) for parameter, counts in pairs if counts], order)
 
     def clipped(self, factor: torch.Tensor) -> None:
-        """Called when the script has multiplied gradients by ``factor``. Raises ConfigError unless these were all."""
+        """Records that clipping has multiplied gradients by ``factor``. Raises ConfigError if it skipped some."""
         hand = self._hand
         if hand is not None and hand.is_stored and not hand.is_over:
             if not hand.is_all:
@@ -127,7 +128,7 @@ class StepTurns:
         return self.stepped
 
     def _store(self, hand: _InHand, *, void: bool) -> bool:
-        """Stores the gradient, unless a norm has needed it before. Returns True if the step has all its gradients."""
+        """Stores the batch's gradient, if not yet stored. Returns True if the step has all its gradients."""
         if not hand.is_stored:
             hand.next = self._seat.store_batch(void=void)
             hand.is_stored, hand.marks = True, self._marks()
@@ -136,13 +137,16 @@ class StepTurns:
         return hand.next is None
 
     def after_step(self) -> None:
-        """Makes all workers draw the same random numbers until their next batch."""
+        """Reseeds the RNGs after a step, so that all workers draw the same random numbers until their next batch."""
         seed_draws(~self._seat.job.seed, 2 * self._seat.step_number)
 
     # --- run.sum ---
 
     def may_meet(self) -> bool:
-        """True if all workers can come to a ``run.sum`` now. Raises ConfigError before a batch's step."""
+        """True if a ``run.sum`` call can include all workers now, because the last step is complete.
+
+        Raises ConfigError between a batch and its ``optimizer.step()``.
+        """
         hand = self._hand
         if hand is not None and not hand.is_over and (self._steps or self._marks()):
             raise one_hash.sums_before_step()

@@ -1,5 +1,6 @@
-"""Handles the user's script in a worker, on every machine: follows its loops, clips its gradients, and notices when it
-clears gradients or loads weights. The worker's seat (``seat.py``) takes part in the run.
+"""The script-facing side of a worker: tracks the script's loops, clips gradients, notices ``zero_grad`` and loads.
+
+All communication with other workers and the launcher goes through a ``Seat`` (``seat.py``).
 """
 
 from __future__ import annotations
@@ -41,15 +42,14 @@ class Worker:
 
     @property
     def collectives(self) -> Seat:
-        """The seat, for a call that every worker must make. First ends the epochs whose last batch the script has
-        read."""
+        """The connection to the run, for a collective call. First ends any epoch whose last batch has been read."""
         self.loops.ahead.end_deferred()
         return self.seat
 
     def add_exchange(
         self, optimizer: optim.Optimizer, names: dict[int, str], with_rows: set[int], *, replaces: int | None = None
     ) -> ScriptOptimizer:
-        """As ``Seat.add_exchange``. Raises ConfigError, HostError."""
+        """Shares an optimizer's parameters and state with all workers. Raises ConfigError, HostError."""
         if replaces is not None:
             self.follower.sharing_again(replaces, optimizer)
         exchange = self.collectives.add_exchange(optimizer, names, with_rows, replaces=replaces)
@@ -68,7 +68,7 @@ class Worker:
         return share(loader, index, self.seat.part, self.loops, count)
 
     def knows(self, models: Sequence[nn.Module]) -> None:
-        """Registers wrapped models. Their training mode tells an epoch from an evaluation."""
+        """Registers the wrapped models. Their ``training`` flag distinguishes a training epoch from an evaluation."""
         self.loops.models = self.seat.keeper.models = list(models)
         if self.job.balance and have_batch_norm(models):
             self.seat.has_batch_norm()
@@ -91,7 +91,7 @@ class Worker:
 
     @property
     def holds(self) -> bool:
-        """True while schedules must not step."""
+        """True while learning-rate schedulers must not step: training is over, or the step needs more batches."""
         return self.seat.holds or not self.stepped
 
     def _before_batch(self) -> None:
@@ -110,7 +110,8 @@ class Worker:
         self.zeroing.forget_zeroing(index)
         if not self.seat.may_step(index) or (self._turns is not None and self.loops.has_dummy):
             return False
-        self.loops.has_ghost = False  # a dummy batch is over: this step uses a real batch of another loader
+        # This step trains on a real batch, so forget any dummy batch that another loader has yielded.
+        self.loops.has_ghost = False
         if not void:
             self._take_gradients(index)
         if self._turns is not None and not self._turns.finish_batch(void=void):
@@ -129,11 +130,11 @@ class Worker:
         parameters = self.exchanges[index].parameters
         if index == 0 and not (self._turns and self._turns.is_spare):
             self._first_gradients.look(parameters)
-        if self.job.clip is not None:  # at ``--pace sync``, this is the norm of the averaged gradient
+        if self.job.clip is not None:  # at ``--pace sync``, this clips by the norm of the averaged gradient
             nn.utils.clip_grad_norm_([*parameters, *self.follower.parameters(index)], self.job.clip)
 
     def norm(self, exchange: Any, chosen: bytes, order: float) -> float:
-        """Returns the norm of the averaged gradient. ``chosen``: a byte for each parameter, 1 if it counts."""
+        """Returns the norm of the averaged gradient. ``chosen`` has a byte per parameter: 1 to include it."""
         self.loops.ahead.use()
         if self._turns is not None:
             return self._turns.norm(chosen, order)
@@ -151,7 +152,7 @@ class Worker:
             exchange.clipped(factor)
 
     def meet(self, summand: Summand) -> Numbers:
-        """Returns the sum over all workers. Every worker must call it at the same line of the script."""
+        """All-reduces the values of a ``run.sum`` or ``run.mean``. Every worker must call it at the same line."""
         self.loops.ahead.reach(summand.place)
         self._late_reads.forget()
         if self._turns is not None and not self._turns.may_meet():
@@ -169,7 +170,7 @@ class Worker:
             self.seat.loaded(index)
 
     def _with_any_of(self, parameters: Iterable[nn.Parameter]) -> list[int]:
-        """Returns the wrapped optimizers that have one of these parameters."""
+        """Returns the indices of the wrapped optimizers that have one of these parameters."""
         given = set(map(id, parameters))
         known = enumerate(self.exchanges)
         return [index for index, one in known if not given.isdisjoint(map(id, one.parameters))]

@@ -28,14 +28,14 @@ if TYPE_CHECKING:
 class Summand:
     """A call of ``run.sum`` or ``run.mean``."""
 
-    place: int  # hash of the script's line and the values' shapes, 62 bits
+    place: int  # 62-bit hash of the calling line and the values' shapes, to match the call across workers
     text: str  # the call and its line, for messages
     own: Numbers
     trains: bool  # True if the script trains, False if it evaluates
 
 
 def add_up(summand: Summand, meet: Callable[[Summand], Numbers]) -> Numbers:
-    """Returns the sum over all workers. Splits many numbers into several calls of ``meet`` (``Sums.meet``)."""
+    """Returns the sum over all workers, computed by ``meet``. Splits values too large for one call into halves."""
     if summand.own.size_bytes <= MOST_BYTES:
         return meet(summand)
     first, second = (
@@ -59,10 +59,11 @@ class Sums:
             self._memory.set_file_size(self._past.size_bytes)
             self._memory.take_back(self._rank)
         self._is_resumed = context.resume is not None and not deaths
-        # ``_comes_later``: other workers may have finished ``run.sum`` calls that this script has still to make.
+        # True if other workers may have finished ``run.sum`` calls that this restarted script has still to make.
         self._comes_later = self._is_resumed or deaths > 0
-        self._passes: dict[int, tuple[int, int]] = {}  # script line -> (epoch, number of steps) at its last call
-        self._goes_on = False  # True if the same line has called ``run.sum`` before in this epoch
+        # Hash of a calling line -> (epoch, step count) at its last ``run.sum`` call.
+        self._passes: dict[int, tuple[int, int]] = {}
+        self._goes_on = False  # True if the current ``run.sum`` line has already been called in this epoch
         self._is_unwritten = False  # True once the user was warned that results cannot be saved
 
     def meet(self, summand: Summand) -> Numbers:
@@ -135,8 +136,10 @@ class Sums:
         return isinstance(found, tuple)
 
     def _see_newcomers(self, epoch: int) -> None:
-        """Includes workers that have just joined in the training loop's ``run.sum`` calls, from the next epoch on. Call
-        it while holding the run's lock."""
+        """Makes newly joined workers take part in the training loop's ``run.sum`` calls from the next epoch on.
+
+        Call it under the run's lock.
+        """
         for worker, deaths in enumerate(self._board.deaths):
             if self._memory.since(worker, deaths) is None:
                 self._memory.set_since(worker, deaths, epoch + 1)
@@ -148,7 +151,8 @@ class Sums:
         for worker in found[1:]:
             total += memory.numbers(worker)
         end, step = memory.file_end, self._seat.step_number
-        if any(self._board.ended):  # a resumed run trains on, and so computes this sum again
+        # Training has ended: file the sum under the next step, so that a resumed run computes it again.
+        if any(self._board.ended):
             step += 1
         try:
             end = self._past.write_sum(end, call.place, step, total, goes_on=self._goes_on)
@@ -182,13 +186,17 @@ class Sums:
     # --- in a restarted worker ---
 
     def _told(self, summand: Summand) -> Numbers | None:
-        """Returns the result if a restarted worker can get it without waiting for the other workers, otherwise None."""
+        """Returns the result of a ``run.sum`` that a restarted worker replays; None if it must really all-reduce.
+
+        The result is the one that the other workers have saved, or else just this worker's own values.
+        """
         seat, memory, board, rank = self._seat, self._memory, self._board, self._rank
         while not seat.has_joined:
             is_ghost, end = seat.catching_up.is_muted, memory.file_end
             if (past := self._past.next(end, summand.place, of_pass=is_ghost)) is not None:
                 return past
-            # An added worker waits for the last epoch's sums: if it joined before them, they would wait for it.
+            # While replaying epochs, use only this worker's values. A worker added mid-run instead waits below for the
+            # last epoch's saved sums: if it joined the run before these, the others would wait for it.
             if is_ghost or (seat.catching_up.is_behind if seat.catching_up.is_added else seat.is_behind):
                 return summand.own
             if self._is_resumed:
@@ -206,7 +214,7 @@ class Sums:
         return summand.own if since is None or since > call.epoch else None
 
     def _await_more(self, end: int) -> bool:
-        """Waits until the other workers have saved a result behind byte ``end``. Returns False if they have left."""
+        """Waits until other workers append a sum to the results file, past byte ``end``. False if all have left."""
         memory, board = self._memory, self._board
 
         def ask() -> bool | Waiting:

@@ -42,7 +42,8 @@ class Writing:
     def hear(self, event: str, args: tuple[Any, ...]) -> None:
         """An audit hook (``sys.addaudithook``), called before the file is opened or the folder created."""
         if event == "open" and isinstance(args[1], str) and not {*"wax+"}.isdisjoint(args[1]):
-            if not (isinstance(args[0], str | os.PathLike) and os.path.isdir(args[0])):  # ``tempfile`` opens its folder
+            # Ignore folders, which ``tempfile`` opens.
+            if not (isinstance(args[0], str | os.PathLike) and os.path.isdir(args[0])):
                 self._writes(args[0])
         elif event == "os.mkdir":
             self._writes(args[0], is_folder=True)
@@ -75,7 +76,8 @@ def save_whole_files() -> None:
             save(obj, f, *args, **kwargs)
             return
         try:
-            written = os.path.join(folder, os.path.basename(path))  # torch.save writes the file's name into the file
+            # Keep the file's name: torch.save records it inside the file.
+            written = os.path.join(folder, os.path.basename(path))
             save(obj, written, *args, **kwargs)
             if os.path.exists(path):
                 shutil.copymode(path, written)

@@ -32,17 +32,17 @@ def train(message: Message, context: Context) -> Message:
         done = begin_with(message, context, folder, [f"--leave={leave}", f"--epochs={settings['epochs']}"])
         left = load_file(leave)
     if float(settings["clipping-norm"]) > 0:
-        metrics = {"num-examples": 1}  # the true number would reveal something: Flower adds no noise to it
+        metrics = {"num-examples": 1}  # hides the true sample count, to which Flower adds no privacy noise
     else:
         metrics = {"num-examples": done["samples"]} | ({} if done["loss"] is None else {"loss": done["loss"]})
-    arrays = ArrayRecord({name: left[name] for name in message.content["arrays"]})  # keeps the server's order
+    arrays = ArrayRecord({name: left[name] for name in message.content["arrays"]})  # keeps the server's tensor order
     return Message(content=RecordDict({"arrays": arrays, "metrics": MetricRecord(metrics)}), reply_to=message)
 
 
 @app.evaluate()
 def evaluate(message: Message, context: Context) -> Message:
-    """Runs the script without training, and replies with the values that it logs after its training loop. A logged
-    value ``samples`` is this client's weight in the average over clients."""
+    """Runs the script without training, and replies with the values that it logs after its training loop. If the script
+    logs a value named ``samples``, that is this client's weight in the average over clients."""
     with tempfile.TemporaryDirectory() as folder:
         done = begin_with(message, context, folder, ["--steps=0"])
     logged = done["values"] | ({} if done["loss"] is None else {"loss": done["loss"]})
@@ -63,7 +63,8 @@ def begin_with(message: Message, context: Context, folder: str, options: list[st
 
 
 def environment(context: Context, config: dict[str, Any]) -> dict[str, str]:
-    """Returns the script's environment variables, with PARTITION, PARTITIONS, ROUND and PROXIMAL_MU."""
+    """Returns the environment for the training script: this process's variables, plus the client's data partition
+    (PARTITION, PARTITIONS), the federated round (ROUND) and FedProx's coefficient (PROXIMAL_MU)."""
     mu = float(config.get("proximal-mu", 0.0))
     if mu and "PROXIMAL_MU" not in SCRIPT.read_text(encoding="utf-8"):
         raise ValueError("proximal-mu is set, and the script does not add FedProx's term to its loss (see README.md)")
@@ -74,16 +75,17 @@ def environment(context: Context, config: dict[str, Any]) -> dict[str, str]:
 
 
 def run_script(options: list[str], settings: dict[str, Any], variables: dict[str, str]) -> dict[str, Any]:
-    """Runs the script in new processes, since this one has threads of Flower. Returns the run's summary."""
+    """Runs the training script with ``paceline run`` in a subprocess, because this process has Flower's threads and is
+    unsafe to fork. Returns the run's summary."""
     if not any(option.startswith("--seed") for option in options):
-        options.append(f"--seed={secrets.randbits(62)}")  # a secret seed, and another one in each round
+        options.append(f"--seed={secrets.randbits(62)}")  # a secret seed, different in each federated round
     command = [sys.executable, "-m", "paceline", "run", "--quiet", "--json", *options, "--", str(SCRIPT)]
     command += shlex.split(str(settings["arguments"]))
     done = subprocess.run(command, env=variables, stdout=subprocess.PIPE, text=True, check=False)
     *printed, last = done.stdout.splitlines() or [""]
     if printed:
         print(*printed, sep="\n", flush=True)
-    if done.returncode:  # Flower sends the error to the server, so keep the script's output out
+    if done.returncode:  # Flower sends the error's text to the server, so it must not contain the script's output
         raise RuntimeError(f"the script ended with code {done.returncode}; the client's own output says why")
     summary: dict[str, Any] = json.loads(last)
     return summary

@@ -1,6 +1,7 @@
 """The Flower server: averages the clients' weights in each federated round.
 
-Does not import the training script. A script that seeds torch would make the noise of differential privacy predictable.
+Does not import the training script, because a script that seeds torch would make the noise of differential privacy
+predictable.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def main(grid: Grid, context: Context) -> None:
     chosen = choose_strategy(settings, first)
 
     def after_round(number: int, arrays: ArrayRecord) -> MetricRecord | None:
-        if arrays is not first:  # False until a round has succeeded
+        if arrays is not first:  # ``arrays`` is still the initial weights until a round has succeeded
             save(arrays, first, leave)
             if settings["keep-rounds"]:
                 save(arrays, first, leave.with_stem(f"{leave.stem}-{number}"))
@@ -79,7 +80,8 @@ def evaluate(settings: dict[str, Any], arrays: ArrayRecord, number: int) -> Metr
 
 
 def run_script(settings: dict[str, Any], options: list[str], variables: dict[str, str]) -> dict[str, Any]:
-    """Runs the script without training, in new processes. Returns the run's summary."""
+    """Runs the training script in a subprocess with zero training steps, to initialize or evaluate the model. Returns
+    the run's summary."""
     command = [sys.executable, "-m", "paceline", "run", "--workers=1", "--steps=0", "--quiet", "--json", *options]
     done = subprocess.run(
         [*command, "--", str(SCRIPT), *shlex.split(str(settings["arguments"]))],

@@ -1,5 +1,5 @@
-"""Compresses the gradients and averages that reducers send each other, both with error feedback: DoubleSqueeze (Tang et
-al. 2019).
+"""Compresses the gradients and averages of the all-reduce between hosts, both with error feedback: DoubleSqueeze (Tang
+et al. 2019). A reducer is the worker that averages one shard for all hosts.
 
     gradients + last encoding error --encode--> a reducer decodes and averages them
     average + last encoding error --encode--> all hosts decode it
@@ -36,7 +36,7 @@ class CodedParts(GradientParts):
         self._codec, self._flush = codec, flush
         self._coded = {cell for cell in range(len(self.cells)) if self.total(cell).dtype == torch.float32}
         sizes = {(cell, member): len(self.share(averages, cell, member)) for cell in self._coded for member in members}
-        # (block, worker) -> encodes the gradients sent to this worker. The entry of ``rank`` encodes averages instead.
+        # (block, rank) -> encoder of the gradients sent to that rank. This worker's own entries encode its averages.
         self._sent = {key: Feedback(codec, size) for key, size in sizes.items() if size}
         for (cell, other), size in sizes.items():
             if other == rank:

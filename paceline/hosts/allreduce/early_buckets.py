@@ -18,9 +18,9 @@ from torch.utils.hooks import RemovableHandle
 from paceline.engine.exchange.replica import Replica
 from paceline.params.table import TensorTable, vector_dtype
 
-BUCKET_BYTES = 2**20  # the least size of a bucket: each message takes half a millisecond on a busy core
+BUCKET_BYTES = 2**20  # minimum size of a gradient bucket: each message takes half a millisecond on a busy core
 _PAUSE_STEPS = 64
-# A worker publishes how many of its buckets are complete. If all are complete, it adds ALL or ANEW to this number.
+# A worker publishes its count of complete buckets. When all are complete, it adds one of these flags to the count.
 ALL = 1  # status: all buckets are complete, and none has changed since it was sent
 ANEW = 2  # status: all buckets are complete, but some may have changed since they were sent
 LEAST_BYTES = 128 * 1024  # smaller models send no gradients before ``optimizer.step()``
@@ -76,8 +76,9 @@ class EarlyBuckets:
         self._announced: set[int] = set()  # buckets that were reported as complete in this step
         self._passes = [0] * len(replica.parameters)  # number of backward passes since the last step, by parameter
         self._expected_passes = 1  # the guessed number of backward passes before the next step
-        self._paused = self._wrong = 0  # steps until early sending resumes; wrong ``_expected_passes`` in a row
-        self.was_finite = True  # False if ``gather`` has found NaN or infinity
+        # steps until sending during backward resumes; consecutive steps that sent most buckets too early
+        self._paused = self._wrong = 0
+        self.was_finite = True  # False if the last step's gradients had NaN or infinity
         self._hooks: list[RemovableHandle] = []
         size_bytes = sum((b.stop - b.start) * vector_dtype(b.vector).itemsize for b in all_buckets)
         for param in self._of if size_bytes >= LEAST_BYTES else ():

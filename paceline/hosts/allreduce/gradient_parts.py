@@ -1,4 +1,5 @@
-"""Stores the dense gradients and averages that reducers exchange (reducers.py). Each reducer averages a share.
+"""Buffers for the dense gradients and averages of the all-reduce between hosts (reducers.py). One worker of each host,
+its reducer, averages a shard.
 
     gradients of this host --> the reducer that averages the share --> averages on all hosts
 
@@ -31,15 +32,17 @@ class Cell:
 
 
 class GradientParts:
-    """Stores the dense gradients and averages that worker ``rank`` exchanges with the other reducers (``members``).
-    ``is_for_all``: each reducer averages all values."""
+    """Buffers for the dense gradients and averages that worker ``rank`` sends and receives in the all-reduce.
+
+    ``members``: one rank of each host. ``is_for_all``: each host averages all values, not only a shard.
+    """
 
     def __init__(
         self, rank: int, members: Sequence[int], buckets: Sequence[Bucket], averages: Vectors, *, is_for_all: bool
     ) -> None:
         self._rank, self._members, self.averages, self._is_for_all = rank, list(members), averages, is_for_all
         self._others = [member for member in members if member != rank]
-        self._own: Vectors = averages  # this host's gradients, once ``use`` has set them
+        self._own: Vectors = averages  # this host's gradients; a placeholder until ``use`` is called
         self.cells, self.of = _cut(buckets, len(members))  # ``of[bucket]``: indices of its blocks in ``cells``
         self.owned = [cell for cell in range(len(self.cells)) if len(self.total(cell))]
         self._inbox = {  # received gradients, by sender, block and buffer (0 or 1)
@@ -91,7 +94,7 @@ class GradientParts:
         return None if room is None else as_bytes(room)
 
     def came(self, sender: int, cell: int) -> None:
-        """Called when the average of another reducer has arrived."""
+        """Called when another host's average of a block has arrived. A subclass with a codec decodes it here."""
 
     def gradients(self, cell: int, number: int) -> list[torch.Tensor]:
         """Returns all hosts' gradients for the values that this worker averages."""

@@ -29,7 +29,7 @@ class Ready:
         self._announced: set[int] = set()
         self._is_unchanged = True  # False once a bucket has changed after it was published in this step
         self._last_round = 0  # the last step in which buckets were published
-        # Number of a step whose gradients may have been published before, by a skipped step or a crashed process.
+        # The step whose buckets may have been published once already, by a skipped step or a crashed process.
         self._reused_round = self._next_round
 
     @property
@@ -63,7 +63,8 @@ class GradientsAhead(PushingOfSeveral):
         super().__init__(replica, memory, spec, board, rank)
         self._buckets = buckets(spec.table)
         self._ready, self._clipping = Ready(memory, rank, len(self._buckets)), ClippingFactor(replica.has_written)
-        self._early: EarlyBuckets | None = None  # None before the first optimizer step
+        # the backward hooks that publish buckets; None before the first optimizer step
+        self._early: EarlyBuckets | None = None
 
     def gather(self) -> bool:
         if self._early is None:

@@ -43,7 +43,7 @@ class HostAverage(SendBuffer):
     ) -> None:
         self._reducers, self._apart, self._lead, self._table = reducers, apart, workers[0], table
         self._averaged_rows: dict[int, Written] = {}
-        # the last step in which buckets were passed to ``reducers``, and the indices of these buckets
+        # The last step in which buckets went to the all-reduce between hosts, and the indices of these buckets.
         self._given: tuple[int, set[int]] = (0, set())
         self._current = -1  # the number of the current step
         super().__init__(memory, table, all_buckets, workers, "", link, number, ready)

@@ -65,7 +65,7 @@ def sources_of(
 
 
 def note(memory: ExchangeMemory, told: mirrors.Follow) -> None:
-    """Copies each gradient's weight and the hyper-parameters of a step from a message to ``memory``."""
+    """Copies a step's gradient weights, clipping factors, masks and hyper-parameters from a message to ``memory``."""
     memory.loads[0] = told.loads
     for worker, weight, factor, mask in told.sources:
         slot = memory.slots[worker]
@@ -90,8 +90,10 @@ class Mirror:
 
     @property
     def whole_step(self) -> int | None:
-        """The step after which this copy has all parameters and state. None while it changes, and from when the
-        coordinator begins to send values until the next step."""
+        """The number of the last step that this copy of the parameters and optimizer state has completely applied.
+
+        None during a step. Also None once the coordinator begins to overwrite the copy, until the next step is applied.
+        """
         held = {self.memory.held[member] for member in self.members}
         return held.pop() - 1 if len(held) == 1 and held != {0} else None
 
@@ -179,8 +181,10 @@ class HostMirror(Mirror):
         return self._rank == self._lead
 
     def follow(self, told: mirrors.Follow, optimizer: optim.Optimizer) -> None:
-        """Updates this worker's part of the parameters, and waits until the other workers have updated theirs. Raises
-        Broken. After Undecided, call it again to continue."""
+        """Updates this worker's shard of the parameters, and waits until the host's other workers have updated theirs.
+
+        Raises Broken if the step fails. If it raises Undecided, call it again to continue the step.
+        """
         memory, number, lead = self.memory, told.number, self._lead
         if self.is_lead and memory.pushed[lead] < number:
             self._receive(told)

@@ -108,7 +108,7 @@ class Forward:
     def _send_rows(self, letters: Letters) -> None:
         (worker,) = self._others
         slot, name = self._memory.slots[worker], f"push/{self._index}/{worker}"
-        for param, area in slot.rows.items():  # without a gradient, the count is 0
+        for param, area in slot.rows.items():  # also sends tables without a gradient; their row count is 0
             numbers, values, _ = written_of(slot, param, self._table.entries[param])
             # Large arrays are sent later, when the worker may have overwritten them: send a copy.
             for what, some in (("count", area[:1]), ("numbers", numbers), ("values", values.view(-1))):

@@ -1,4 +1,4 @@
-"""Links the first workers of all hosts with each other, so that gradients need not pass through the coordinator.
+"""Connects the lowest ranks of all hosts with each other, so that gradients need not pass through the coordinator.
 
 Each worker listens at a port and publishes it in torch's store. Of two workers, the one with the higher rank connects.
 If a link ends, all gradients go to the coordinator from then on.
@@ -70,7 +70,10 @@ class PeerSender:
 
 
 class Peers:
-    """Links worker ``rank`` with the first worker of each other host, with the settings of link ``coordinator``."""
+    """Connects worker ``rank`` with the lowest rank of each other host.
+
+    ``coordinator``: the worker's connection to the coordinator, whose settings the new connections copy.
+    """
 
     def __init__(self, rank: int, around: Topology, coordinator: Link) -> None:
         """Starts to listen for connections from other hosts. Raises HostError, LinkEnded."""
@@ -79,9 +82,9 @@ class Peers:
         after = leads.index(rank) + 1
         self.others = leads[after:] + leads[: after - 1]  # rotated, so that not all workers send to the same host first
         self._links: dict[int, Link] = {}
-        self._reducers: dict[int, Reducers] = {}  # by the optimizer's index
+        self._reducers: dict[int, Reducers] = {}  # optimizer index -> its all-reduce
         self.sent_bytes = 0
-        self._first_end_s = math.inf  # when the first of the links has ended
+        self._first_end_s = math.inf  # monotonic time at which the first connection to another host ended
         self._end = dataclasses.replace(
             coordinator.settings,
             me=Peer(rank, ROLE),
@@ -124,8 +127,11 @@ class Peers:
         return any(link.ended is not None and not link.peer_left for link in list(self._links.values()))
 
     def are_lost(self, hosts: Sequence[int]) -> bool:
-        """True if what these hosts have not sent yet will never arrive: one of them has closed its link, or any host's
-        link has failed. After _LAST_S also if another host has closed its link, as these may wait for it."""
+        """True if messages that ``hosts`` have not sent yet will never arrive.
+
+        That is so if one of them has closed its link, or any link has failed. It is also so _LAST_S after any other
+        host has closed its link, since ``hosts`` may be waiting for that host.
+        """
         gone = [other for other, link in list(self._links.items()) if link.ended is not None]
         is_late = time.monotonic() > self._first_end_s + _LAST_S
         return self.has_lost_one or is_late or any(host in gone for host in hosts)

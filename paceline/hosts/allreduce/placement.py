@@ -20,7 +20,7 @@ def may_reduce(job: Job) -> bool:
 
 
 def _may_mirror(job: Job) -> bool:
-    """False if only the coordinator's host averages gradients and steps."""
+    """True if other hosts may step their own copies of the parameters; False if only the coordinator steps."""
     return job.pace.averages_gradients and not job.servers and not job.batches_per_step
 
 
@@ -40,8 +40,10 @@ class Placement:
 
     @property
     def shares_dense(self) -> bool:
-        """True if each host averages a share of the dense gradients. Two hosts instead send each other all gradients,
-        unless a codec compresses them."""
+        """True if the hosts average dense gradients by reduce-scatter and all-gather.
+
+        Two hosts instead send each other all gradients, unless a codec compresses them.
+        """
         return len(set(self.around.hosts)) > (2 if self.job.codec == "none" else 1)
 
     @property

@@ -38,7 +38,7 @@ def is_for_all(table: TensorTable) -> bool:
 
 
 class Reducers:
-    """Averages one share of all hosts' gradients for optimizer ``index``. Receives the other shares' averages.
+    """This host's side of the all-reduce of optimizer ``index``: averages one shard, and receives the other shards.
 
     ``hosts``: first worker of a host -> all its workers. ``averages``: memory for the averages. ``is_lost(hosts)``
     returns True if the coordinator or one of these hosts will send nothing more. ``is_for_all``: each host averages all
@@ -70,7 +70,8 @@ class Reducers:
             self._parts = CodedParts(self._rank, self.members, buckets, vectors, codec, peers.flush)
         entries = [(param, entry) for param, entry in enumerate(table.entries) if entry.row]
         tables = [TableParts(param, entry, self._rank, self.members, averages) for param, entry in entries]
-        self._tables = dict(enumerate(tables, len(self._parts.cells)))  # sparse gradients: numbered after dense blocks
+        # block index -> buffers of a sparse gradient; these indices follow those of the dense blocks
+        self._tables = dict(enumerate(tables, len(self._parts.cells)))
         lock = threading.RLock()
         self._changed = threading.Condition(lock)  # notified when all averages have arrived, or will not arrive
         self._has_work = threading.Condition(lock)  # notified when the averaging thread has something to do
@@ -80,7 +81,8 @@ class Reducers:
         self.is_on = False
         self._sent: dict[int, int] = {}  # block of gradients -> the last step whose average was sent
         self._rows_sent = 0  # the last step whose sparse rows were sent
-        self._averages_post = PeerSender(peers, index)  # used only by the averaging thread
+        # sends averages to the other hosts; used only by the averaging thread
+        self._averages_post = PeerSender(peers, index)
         self._thread = threading.Thread(target=self._average_forever, name="paceline-reducer", daemon=True)
         peers.add(index, self)
 
@@ -178,7 +180,7 @@ class Reducers:
 
     def _await_whole(self, number: int) -> bool:
         with self._changed:
-            # Checks ``is_off`` first: even a complete average may have been cancelled.
+            # Checks for cancellation first: even a complete average may have been cancelled.
             while not self._gathering.is_off(number):
                 if self._gathering.is_whole(number):
                     return True
@@ -223,8 +225,10 @@ class Reducers:
         return room if room is not None and len(room) == size_bytes else None
 
     def heard(self, sender: int, message: Any, size_bytes: int) -> None:
-        """Handles a message from another host or from this worker. ``size_bytes``: size of its payload, which ``place``
-        has stored. Raises InvalidMessage if the message is invalid."""
+        """Handles a message from another host or from this worker.
+
+        ``size_bytes``: the size of its payload, which is already in its buffer. Raises InvalidMessage.
+        """
         if isinstance(message, reducer_shares.ReducerLetter):
             for one in message.enclosed:
                 self._open(sender, one)
@@ -284,8 +288,11 @@ class Reducers:
                 self._gathering.average(number, cell, ticket, shares)
 
     def _next(self) -> tuple[int, Sequence[float], int, int] | None:
-        """Waits for a block of gradients that all hosts have sent. Returns this block's arguments for ``_average``, or
-        None when the all-reduce has ended."""
+        """Waits for a block of gradients that all hosts have sent.
+
+        Returns the step number, the hosts' weights, the block's index and a ticket for recording its average. Returns
+        None when the all-reduce has ended.
+        """
         gathering = self._gathering
         while True:
             with self._has_work:

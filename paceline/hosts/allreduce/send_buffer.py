@@ -76,7 +76,8 @@ class SendBuffer(SharedReduce):
         self._buckets = all_buckets
         self._sent = {v: torch.zeros(size, dtype=vector_dtype(v)) for v, size in table.dense_sizes.items()}
         self._shares = dict.fromkeys(workers, 1 / len(workers))  # each worker's weight in the last average
-        self._number, self._finished = number, number - 1  # step whose gradients may be sent; last finished step
+        # the step whose gradients may be sent; the last finished step
+        self._number, self._finished = number, number - 1
         self._sent_round = 0  # the last step whose buckets were all sent during backward
         self._busy = threading.Lock()
         self._is_stopped = False

@@ -32,7 +32,8 @@ class TableParts:
         self._kind = torch.int32 if entry.rows < 2**31 else torch.int64  # the dtype of row indices
         none = Written(torch.zeros(0, dtype=self._kind), self._values[:0], unique=True)
         self._given = {(member, half): none for member in self._members for half in (0, 1)}
-        self._come = dict.fromkeys(self._members, (0, 0))  # sender -> (announced row count, received byte count)
+        # sender's rank -> (announced row count, number of bytes received so far)
+        self._come = dict.fromkeys(self._members, (0, 0))
         # Two buffers for each host: its rows of the next step may arrive while this step is averaged.
         most_bytes = self._begins(entry.rows) + self._values.nbytes
         self._rooms = {

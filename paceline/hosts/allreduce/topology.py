@@ -18,7 +18,7 @@ class Topology:
     """Which host each worker is on. ``hosts``: by rank; empty if all workers are on this host."""
 
     hosts: Sequence[str] = ()
-    store: Any = None  # torch's store, if the run has one
+    store: Any = None  # torch.distributed's key-value store; None if the run has none
 
     def host(self, rank: int) -> str:
         return self.hosts[rank] if self.hosts else this_host()
@@ -33,7 +33,7 @@ class Topology:
 
     @property
     def leads(self) -> list[int]:
-        """Returns the first worker of each host."""
+        """The lowest rank of each host."""
         return [rank for rank, host in enumerate(self.hosts) if self.hosts.index(host) == rank]
 
     def tell(self, name: str, value: str) -> None:

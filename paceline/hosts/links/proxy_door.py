@@ -10,7 +10,7 @@ WAITS, CAME, GONE = "waits", "came", "gone"
 
 
 class Door(msgspec.Struct, frozen=True):
-    """Where the proxies of remote workers and parameter servers listen. All proxies run on the coordinator's host.
+    """The addresses at which the proxies of remote workers and parameter servers listen, on the coordinator's host.
 
     Each proxy reports its worker's rank and state to the process that starts workers: WAITS until the worker connects,
     then CAME, or GONE if a lost worker has not reconnected in time. Server 1 has the rank "s1".
@@ -22,7 +22,7 @@ class Door(msgspec.Struct, frozen=True):
     starter: int  # the pid of the process that starts workers
     insecure: bool = False
     server_ports: tuple[int, ...] = ()  # by server: its proxy's port; 0 if the server is on the coordinator's host
-    come_s: float = 0  # seconds until a worker must have connected for the first time; 0: no limit
+    come_s: float = 0  # time limit in seconds for a worker's first connection; 0: no limit
     machines: tuple[str, ...] = ()  # by rank: the worker's machine as the user calls it; empty if that is unknown
 
     def name_of(self, rank: int) -> str:

@@ -45,7 +45,7 @@ def parameters_of(optimizer: optim.Optimizer) -> list[nn.Parameter]:
 
 
 def add_window(optimizer: optim.Optimizer) -> None:
-    """Adds a stand-in for a ``paceline.Embedding``, since an optimizer without any parameter is refused."""
+    """Adds an empty parameter in place of a ``paceline.Embedding``, since an optimizer needs at least one."""
     window = nn.Parameter(torch.empty(0))
     setattr(window, WINDOW, None)
     optimizer.param_groups[0]["params"].append(window)

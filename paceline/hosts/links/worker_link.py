@@ -18,7 +18,7 @@ from paceline.network.link_ends import Event, LinkClosed, LinkEnded, Received
 from paceline.network.mail import Mail, send, send_document
 from paceline.protocol.hosts import mirrors, remote_messages
 
-# Requests that a worker may get before the answer to its own call.
+# The requests that the proxy may send to a worker while the worker waits for the answer to its own call.
 Asked: TypeAlias = (
     remote_messages.Show
     | remote_messages.Keep
@@ -39,7 +39,7 @@ class NotLetIn(Exception):
 
 
 class Line:
-    """Exchanges requests and answers with the proxy of worker ``rank``."""
+    """The connection of remote worker ``rank`` to its proxy: sends calls and tensors, and waits for answers."""
 
     def __init__(self, rank: int) -> None:
         self._rank, self.mail, self.is_over = rank, Mail(), False
@@ -49,7 +49,8 @@ class Line:
         self.awaits = False  # True from a call until its answer: meanwhile, no other call can be sent
         self.is_ending = False  # True once this process was told to stop, or has lost the coordinator
         self.link: Link  # set when the connection is made
-        self.delays_exit = threading.Lock()  # while a thread holds it, a lost link does not end the process
+        # while a thread holds this lock, a lost connection does not end the process
+        self.delays_exit = threading.Lock()
         self._said = threading.Lock()
         self.start_clock()
         # Tests run workers as threads, which must not kill the process.
@@ -86,7 +87,7 @@ class Line:
                 self._computes_since_s += time.monotonic() - begun_s
 
     def start_clock(self) -> None:
-        """The script begins to compute a gradient."""
+        """Starts to measure how long the script computes its next gradient."""
         self._computes_since_s = time.monotonic()
 
     def computed_s(self) -> float:
@@ -137,7 +138,7 @@ class Line:
         if self._is_process:
             watch = threading.Timer(_GRACE_S, self._end_by_force)
             watch.daemon = True
-            watch.start()  # before printing, which may block
+            watch.start()  # starts the kill timer before printing, since printing may block
         self._say(why)
 
     def _say(self, why: str) -> None:

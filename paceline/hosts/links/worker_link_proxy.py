@@ -54,7 +54,11 @@ def next_event(mail: Mail, board: Board) -> Event | None:
 
 
 def tell_starter(descriptor: int, who: str, what: str) -> None:
-    """Reports the state of worker or server ``who`` to the process that starts workers; see ``Door``."""
+    """Writes a status line to the process that starts workers.
+
+    ``who``: a worker's rank, or "s1" for server 1. ``what``: whether the proxy waits for it, has it connected, or has
+    given it up.
+    """
     with suppress(BrokenPipeError):  # the process that reads this may have ended
         os.write(descriptor, f"{who} {what}\n".encode())
 

@@ -98,7 +98,7 @@ class RemoteServer:
         )
         self._coordinator.send(server_ranges.ServerAddress(host, self._listener.port))
 
-    # --- called by the links' threads; they register places for arrays before the link reads its next message ---
+    # --- called by the links' threads, which must register receive buffers before they read the next message ---
 
     def _place(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
         mail = self._mails.get(link.peer.rank)
@@ -224,7 +224,7 @@ class RemoteServer:
                         send_parameters(self._coordinator, index, exchange.memory, exchange.spec.table, one)
                     if state:
                         send_state(self._coordinator, index, exchange.memory, one)
-                # Values must arrive first: after Fetched, the coordinator may request a step, which overwrites them.
+                # The parameters must arrive before the reply: after it, the next step may overwrite them.
                 self._coordinator.flush()
                 self._coordinator.send(server_ranges.Fetched(index, number))
             case RunEnded(reason=reason):

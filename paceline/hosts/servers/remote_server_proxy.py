@@ -83,7 +83,7 @@ def run_proxy(context: Context, door: Door, report: int, key: JobKey | None) -> 
 
 
 def addresses(directory: Path, servers: Sequence[int]) -> dict[int, tuple[str, int]] | None:
-    """Returns server -> (host, port) for these remote servers; None if some have not connected yet."""
+    """Returns server number -> (host, port) for these remote servers; None if some have not connected yet."""
     found = {}
     for server in servers:
         with suppress(FileNotFoundError):
@@ -114,7 +114,7 @@ class _Proxy:
         self._failure: PacelineError | None = None
 
     def waits_for(self) -> int:
-        """Returns AWAITS_ITS_WORKER while the server computes, which deadlock detection ignores."""
+        """Returns this proxy's wait state for deadlock detection, which ignores it while the remote server computes."""
         return AWAITS_ITS_WORKER if any(one.is_busy for one in self._served.values()) else AWAITS_OTHERS
 
     def await_server(self, starter: int) -> tuple[Link, server_ranges.ServerAddress]:
@@ -131,7 +131,7 @@ class _Proxy:
     def take_exchange(self, message: messages.Memory, descriptors: tuple[int, ...]) -> Served:
         served = take(message, descriptors)
         if served.spec.hosts == 1:
-            return served  # belongs to ``run.store``, which remote servers do not update
+            return served  # this optimizer belongs to a ``run.store``, which remote servers do not update
         assert self._link is not None
         index = len(self._served)  # workers use the same index for this optimizer
         made = _ServedRemotely(served, index, message.spec, self._link, self._context, self.check)
@@ -201,7 +201,7 @@ class _ServedRemotely(Served):
             or any(memory.applied[part] < number for part, number in enumerate(self._asked))
         )
 
-    # --- called by ``serve`` ---
+    # --- called by the parameter server's main loop ---
 
     def last_step(self, member: int) -> int:
         return max(self.memory.stepped[member], self._asked_step)
@@ -222,7 +222,8 @@ class _ServedRemotely(Served):
                 self._loads = self.memory.loads[0]
                 send_parameters(self._link, self._index, self.memory, self.spec.table, self._range)
                 send_state(self._link, self._index, self.memory, self._range)
-                self._link.flush()  # blocks until the values have arrived: Fetch overwrites this memory
+                # blocks until the values have arrived: fetching the server's values overwrites this memory
+                self._link.flush()
                 self._link.send(server_ranges.SetValues(self._index, self._loads))
             if self.memory.fetched[0] > self._wanted:
                 self._wanted = self.memory.fetched[0]

@@ -1,5 +1,7 @@
-"""Updates the parameters that a remote server has of one optimizer, and sends them to workers. ``remote_server.py``
-handles the messages."""
+"""Updates a remote server's shard of one optimizer's parameters, and sends the new values to workers.
+
+``remote_server.py`` handles the messages.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ from paceline.protocol.log import STEP, Entry
 
 
 class ServerExchange:
-    """The part of the parameters of optimizer ``index`` that this server has."""
+    """Stores and updates this server's shard of the parameters of optimizer ``index``."""
 
     def __init__(self, index: int, spec: Spec, server: int, codec: str) -> None:
         if codec not in CODECS:
@@ -83,7 +85,7 @@ class ServerExchange:
             coded.knows = False
 
     def forget(self, worker: int) -> None:
-        """Called when a worker has a new process, which needs all rows of sparse parameters."""
+        """Forgets which embedding rows a worker has received, since its restarted process needs all rows."""
         self._sent = {key: number for key, number in self._sent.items() if key[0] != worker}
 
     def apply_round(self, told: server_ranges.SyncStep) -> None:
@@ -146,7 +148,7 @@ class ServerExchange:
                     raise HostError(f"worker {worker} sent rows of table {param} in the wrong order")
 
     def send(self, link: Link, worker: int, part: int, number: int, vectors: Vectors) -> None:
-        """Sends a worker the new parameters of one part, or of all parts (WHOLE), and then the message Newest."""
+        """Sends a worker the new values of parameter range ``part``, or of all ranges, then a completion message."""
         parts = self.parts if part == server_ranges.WHOLE else {part: self.parts[part]}
         changed: dict[int, list[torch.Tensor]] = {}
         ends = {own: self._coded[worker, own] for own in parts if (worker, own) in self._coded}

@@ -34,7 +34,7 @@ from paceline.protocol.hosts.link_session import InvalidMessage
 
 _CONNECT_S = 30.0
 _MOST_AHEAD = 2**10  # the most steps that a server can be ahead of this worker
-_MOST_KEPT = 2**16  # limit for the sizes of ``_came`` and ``_tables``, which servers fill
+_MOST_KEPT = 2**16  # the most entries that servers' messages may add to this worker's tables; more are an error
 
 
 class ServerLinks:
@@ -68,8 +68,11 @@ class ServerLinks:
             link.flush()
 
     def want(self, index: int, loads: int, *, again: bool) -> int:
-        """Requests all parameters of optimizer ``index`` from all servers. ``loads``, ``again``: see ``GetValues``.
-        Returns the number of this request, which the answers repeat. Raises LinkEnded."""
+        """Requests all parameters of optimizer ``index`` from all servers, and returns the request's number.
+
+        ``loads``: servers answer once the run has loaded this many checkpoints. ``again``: the worker needs exact
+        values in place of compressed ones. Raises LinkEnded.
+        """
         self._wants += 1
         for link in self.by_server.values():
             link.send(server_ranges.GetValues(index, self._wants, loads, again))
@@ -130,7 +133,8 @@ class Spread:
         self.beside = whole(spec, [server for server in range(spec.servers) if server not in links.by_server])
         self._ranges = {server: whole(spec, [server]) for server in links.by_server}
         self._parts = {server: list(parts(spec, server)) for server in links.by_server}
-        self._coded: dict[int, list[WorkersEnd]] = {server: [] for server in links.by_server}  # by server and part
+        # server -> a gradient compressor for each of its parameter ranges
+        self._coded: dict[int, list[WorkersEnd]] = {server: [] for server in links.by_server}
 
     def expect(self, memory: ExchangeMemory, codec: Codec | None) -> None:
         """Prepares to receive the servers' new parameters in ``memory``."""
@@ -163,7 +167,7 @@ class Spread:
         counts: dict[int, int] = {}
         ranges = [(coordinator, self.beside)]
         ranges += [(self._links.by_server[server], one) for server, one in self._ranges.items()]
-        for param in slot.rows:  # without a gradient, the count is 0
+        for param in slot.rows:  # also sends tables without a gradient; their row count is 0
             brought = rows_of(slot, param, self._spec.table.entries[param])
             for link, one in ranges:
                 some = brought.select(one.rows_in(param, brought.indices))

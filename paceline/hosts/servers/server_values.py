@@ -24,8 +24,8 @@ class ServerRange:
     """The part of the parameters that one server, or several servers, store."""
 
     blocks: tuple[Piece, ...]
-    spans: Sequence[tuple[str, int, int]]  # of dense parameters: (name of the flat vector, start, stop)
-    tables: Sequence[tuple[int, int, int]]  # of sparse parameters: (parameter index, first row, row after the last)
+    spans: Sequence[tuple[str, int, int]]  # ranges of dense parameters: (name of the flat vector, start, stop)
+    tables: Sequence[tuple[int, int, int]]  # row ranges of sparse parameters: (parameter index, start, stop)
 
     @staticmethod
     def of(table: TensorTable, blocks: Sequence[Piece]) -> ServerRange:
@@ -51,7 +51,7 @@ class ServerRange:
         ]
 
     def rows_in(self, param: int, numbers: torch.Tensor) -> torch.Tensor:
-        """``numbers``: row indices. Returns the positions in it of the rows that these servers store."""
+        """Returns the positions in ``numbers``, a tensor of row indices, of the rows that these servers store."""
         of_them, is_in = numbers.numpy(), np.zeros(len(numbers), dtype=bool)
         for of, first, end in self.tables:
             if of == param:
@@ -91,6 +91,6 @@ def send_span(link: Link, index: int, vectors: Vectors, vector: str, start: int,
 
 
 def send_rows(link: Link, index: int, part: int, param: int, numbers: torch.Tensor, table: torch.Tensor) -> None:
-    """Sends rows ``numbers`` (indices) of sparse parameter ``param``, in tensors whose names include ``part``."""
+    """Sends the rows of sparse parameter ``param`` that have the indices ``numbers``, and these indices."""
     send(link, f"numbers/{index}/{part}/{param}", numbers)
     send(link, f"rows/{index}/{part}/{param}", table[numbers])

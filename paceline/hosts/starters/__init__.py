@@ -1,1 +1,1 @@
-"""Starts runs on several machines, with torchrun or Ray."""
+"""Starts runs on several machines, with torchrun, Ray or SSH."""

@@ -1,4 +1,4 @@
-"""Coordinates a run of ``--hosts`` on this machine: in ``paceline run`` (ssh.py), or after a takeover."""
+"""Runs the coordinator of a ``--hosts`` run: in ``paceline run`` (ssh.py), or on a machine that has taken over."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _COME_S = 180.0  # time limit for a worker's first connection: a slow machine im
 
 
 class Yielded(PacelineError):
-    """The run continues with the coordinator of another machine."""
+    """Raised if this coordinator steps down, because another machine's coordinator has trained on more samples."""
 
     def __init__(self, machine: str, directory: Path) -> None:
         super().__init__(f"{machine} has trained on more samples, and continues the run; this machine joins it")
@@ -39,16 +39,20 @@ class Yielded(PacelineError):
 
 
 def fewest_workers(job: Job) -> int:
-    """Returns how many workers a run on several machines needs. Workers with data of their own are all needed."""
+    """Returns the fewest workers with which the run can continue. If each worker has its own data, all are needed."""
     for workers in range(job.min_workers or 1, job.workers) if job.data == "shared" else ():
-        with suppress(UsageError):  # such as too few for the pace
+        with suppress(UsageError):  # the job is invalid with so few workers, for example below its quorum
             return replace(job, workers=workers).workers
     return job.workers
 
 
 @dataclass(frozen=True)
 class Coordination:
-    """``ranks``: the machine of each worker; the first ``workers`` of them begin. ``held``: a port for each."""
+    """Runs the coordinator on this machine.
+
+    ``ranks``: the machine index of each rank; only the first ``workers`` ranks start at once. ``held``: sockets that
+    reserve a port for each rank's proxy.
+    """
 
     order: Order
     line: HandLine
@@ -58,24 +62,28 @@ class Coordination:
     reach: Reach | None = None
 
     def run(self, resume: Loaded | None, watch: Callable[[Record], None], news: str = "") -> Summary:
-        """Trains until the run ends; returns to the newest checkpoint whenever row servers are lost. ``news``: a first
-        line for the run's events. Raises Yielded, or the run's error."""
+        """Trains until the run ends. Restarts from the newest checkpoint whenever embedding servers are lost.
+
+        ``news``: a first line for the run's event log. Raises the run's error, or Yielded if another machine takes
+        over.
+        """
         order, summaries = self.order, list[Summary]()
         hands = Hands(order, self.line, self.reach)
 
         def seen(record: Record) -> None:
             if isinstance(record, Summary):
-                summaries[:] = [record]  # each return to a checkpoint has one, and only the last is shown
+                summaries[:] = [record]  # each restart from a checkpoint produces a summary; only the last is shown
             elif hands.winner is None or not isinstance(record, Notice):
                 watch(record)
 
         os.environ.pop(FILE_VARIABLE, None)
-        os.environ[VARIABLE] = order.key  # for the proxies
+        os.environ[VARIABLE] = order.key  # the proxy processes read the job key from the environment
         try:
             return self._outlive_servers(hands, resume, seen, news)
         except PacelineError as error:
             if hands.winner is not None:
-                (order.directory / "summary.json").unlink(missing_ok=True)  # the run has not ended
+                # the run continues on another machine, so it has no summary yet
+                (order.directory / "summary.json").unlink(missing_ok=True)
                 raise Yielded(order.machines[hands.winner].name, order.directory) from None
             if hands.heir is not None:
                 what = f"this machine shuts down, and {hands.heir} continues the run"
@@ -95,7 +103,10 @@ class Coordination:
     def _outlive_servers(
         self, hands: Hands, resume: Loaded | None, watch: Callable[[Record], None], news: str
     ) -> Summary:
-        """Raises ServerLost after more than ``--restarts`` losses without a newer checkpoint."""
+        """Trains, and restarts from the newest checkpoint when a server is lost.
+
+        Raises ServerLost after more than ``--restarts`` losses without a newer checkpoint.
+        """
         run, job, losses = self, decode_job(self.order.job), 0
         while True:
             try:
@@ -117,7 +128,10 @@ class Coordination:
                 news += "s" * (run.workers != 1)
 
     def _on(self, machines: Collection[int]) -> Coordination:
-        """Gives the first ranks to the workers of these machines. If they are too few, the run waits for the others."""
+        """Returns a copy in which only the workers on ``machines`` start, with the lowest ranks.
+
+        If they are too few, the run waits for all workers.
+        """
         there = [machine for machine in self.ranks if machine in machines]
         if len(there) < self.order.fewest:
             return replace(self, workers=len(self.ranks))
@@ -158,8 +172,10 @@ class Coordination:
 
 
 def newest_checkpoint(directory: Path) -> Loaded | None:
-    """Returns the checkpoint from which a run continues. If there is none, deletes what the run has noted of its
-    epochs, since it starts again."""
+    """Returns the checkpoint from which a run continues.
+
+    If there is none, the run starts again: deletes its records of past epochs and sums, and returns None.
+    """
     checkpoints = Checkpoints(directory)
     if checkpoints.paths():
         return checkpoints.load()
@@ -176,7 +192,7 @@ def _trained_before(directory: Path, resume: Loaded | None) -> TrainedSoFar:
 
 
 class _Tasks:
-    """Returns the task of the worker of a rank."""
+    """A callable that maps a rank to the description of the worker process to start."""
 
     def __init__(self, run: Coordination, job: Job, door: Door) -> None:
         self._order, self._ranks, self._job, self._door = run.order, run.ranks, job, door
@@ -189,7 +205,7 @@ class _Tasks:
         hosts = tuple(order.machines[other].host for other in ranks)
         is_needed = rank < job.workers and len(set(hosts)) > 1 and (job.workers > 2 or job.codec != "none")
         standby = min(set(self._ranks[: job.workers]) - {order.me}, default=None)
-        if self._store is None and is_needed:  # two workers need none
+        if self._store is None and is_needed:  # two workers without a codec need no TCPStore
             self._store = serve_store(door.host)
         return ActorTask(
             is_server=False,

@@ -95,9 +95,11 @@ def start_process(
     python: Sequence[str] = (sys.executable,),
     **options: Any,
 ) -> subprocess.Popen[bytes]:
-    """Starts a process that calls ``main(*arguments)`` of ``module``, and writes ``order`` to the process's standard
-    input. ``over``: an ssh command, to which the process's command is added. ``python``: the command
-    for Python there. ``options``: arguments for Popen."""
+    """Starts a process that calls ``main(*arguments)`` of ``module``, and writes ``order`` as JSON to its stdin.
+
+    ``over``: an ssh command prefix, to start the process on another host. ``python``: the command that starts Python.
+    ``options``: arguments for Popen.
+    """
     root = str(Path(__file__).resolve().parents[3])
     code = f"import sys; sys.path.append({root!r}); from {module} import main; main{arguments}"
     command = [*python, "-P", "-c", code]

@@ -13,20 +13,23 @@ from pathlib import Path
 
 from paceline.hosts.starters.ssh_hosts import SYSTEM
 
-DATA_BYTES = 100_000_000  # larger files and folders of data are left to the user
+DATA_BYTES = 100_000_000  # data files and folders above this size are not copied; the user must copy them
 _DATA_FILES = 10_000
 
 _INSTALLED = ("site-packages", "dist-packages")  # folders in which every file belongs to a package
-# What Python compiles anew where it is missing, tests of Python and torch, files for compilers: a tenth of all.
+# Paths that are not copied, a tenth of the total: bytecode caches, tests of Python and torch, static libraries.
 _NEEDLESS = re.compile(r"/(__pycache__|\.git|idlelib|lib/python3[^/]*/test|torch/test|torch/bin/.*[tT]est[^/]*)$|\.a$")
-_MAPPED = "editable"  # folder in the copy
+_MAPPED = "editable"  # the folder in the copy for packages installed with ``pip install -e``
 _LIBPYTHON = re.compile(r"/.*/libpython3.*")
 _GLIBC = re.compile(rb"GLIBC_2\.(\d+)")
 
 
 @dataclass(frozen=True)
 class CopiedFile:
-    """``there``: its path in the copy. ``same``: the path there of an earlier file with the same content, or None."""
+    """A file to copy to another host.
+
+    ``there``: its path in the copy. ``same``: the path in the copy of an earlier file with the same content, or None.
+    """
 
     path: str
     there: str
@@ -42,17 +45,17 @@ class CopiedFile:
 
 @dataclass(frozen=True)
 class Environment:
-    """This Python with its packages. Paths as in ``CopiedFile.there``."""
+    """The files of this Python installation and its packages. Paths are relative to the root of the remote copy."""
 
     files: Sequence[CopiedFile]
     python: str
     packages: Sequence[str]  # folders for ``sys.path``
     libraries: str  # the folder of libpython, if this Python is built with one
-    libc: str  # the oldest C library with which this Python starts
+    libc: str  # the oldest glibc version with which this Python starts
 
 
 class CopiedFiles:
-    """Files for a copy. A file with several names (hard or symbolic links) is sent once."""
+    """The files to copy to another host. A file with several names (hard or symbolic links) is sent once."""
 
     def __init__(self) -> None:
         self._by_path: dict[str, CopiedFile] = {}
@@ -62,7 +65,7 @@ class CopiedFiles:
         return iter(self._by_path.values())
 
     def add(self, path: str, there: str = "") -> None:
-        """Adds a file, or all files in a folder. ``there``: see ``CopiedFile``; by default the same path."""
+        """Adds a file, or all files in a folder. ``there``: its path in the copy; by default the same as here."""
         start = there or in_copy(path)
         for name, found in _files(path):
             target = start + name.removeprefix(path)
@@ -77,7 +80,7 @@ def in_copy(path: str) -> str:
 
 
 def _files(path: str) -> Iterator[tuple[str, os.stat_result]]:
-    """Yields a file, or the files in a folder and its subfolders. Follows links, but none that leads back up."""
+    """Yields a file, or all files under a folder. Follows symbolic links, except those to a parent folder."""
     if not os.path.isdir(path):
         if os.path.isfile(path):
             yield path, os.stat(path)
@@ -110,7 +113,7 @@ def environment() -> Environment:
         for entry in sorted(os.listdir(folder)):
             if entry not in _INSTALLED and not entry.startswith("config-"):
                 files.add(os.path.join(folder, entry))
-    files.add(os.path.realpath(sysconfig.get_path("include")))  # torch.compile needs it
+    files.add(os.path.realpath(sysconfig.get_path("include")))  # torch.compile needs Python's header files
     if sys.base_prefix not in SYSTEM:  # conda's Python brings its own libraries
         for library in sorted(Path(os.path.realpath(sys.base_prefix), "lib").glob("*.so*")):
             files.add(str(library))
@@ -120,7 +123,8 @@ def environment() -> Environment:
     own = [file.path for file in files if re.search(r"/lib-dynload/|/libpython", file.path)]
     oldest = _oldest_libc([python, *own])
     packages = []
-    for folder in map(os.path.abspath, sys.path[not sys.flags.safe_path :]):  # without the folder of the command
+    # skips the script's folder, which Python puts first
+    for folder in map(os.path.abspath, sys.path[not sys.flags.safe_path :]):
         is_installed = os.path.basename(folder) in _INSTALLED
         is_standard = any(is_inside(os.path.realpath(folder), one) for one in standard)
         if not os.path.isdir(folder) or (is_standard and not is_installed):
@@ -135,7 +139,7 @@ def environment() -> Environment:
 
 
 def _sources(folder: str) -> Iterator[str]:
-    """Yields the packages and modules in a folder of sources (``pip install -e``, PYTHONPATH), which may hold more."""
+    """Yields only the packages and modules in a source folder (``pip install -e``, PYTHONPATH), not its other files."""
     for path in sorted(Path(folder).iterdir()):
         if path.suffix == ".py" or (path / "__init__.py").is_file():
             yield str(path)

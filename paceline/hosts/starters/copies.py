@@ -34,21 +34,24 @@ from paceline.hosts.starters.ssh_hosts import SSH, check_machine, refusal_to_cop
 
 _PIECE_BYTES = 1 << 20
 _MEAN_OF = 16
-_AHEAD = 4  # pieces that are read and packed while another is sent
-_SPARE_BYTES = 200_000_000  # what a copy leaves free on a host's disk
+_AHEAD = 4  # how many chunks are read and compressed while an earlier one is sent
+_SPARE_BYTES = 200_000_000  # disk space that must stay free on a host after the copy
 
 
 class Copied(msgspec.Struct, frozen=True):
-    """What a host has after a copy. Paths are those of this machine, without the first "/", but for the first two."""
+    """A host's report on its copy of this machine's files.
 
-    root: str  # the folder in which this machine's paths begin
+    ``root`` and ``python`` are paths on the host. All other paths are those of this machine, without the leading "/".
+    """
+
+    root: str  # the folder on the host that stands for this machine's "/"
     python: str
-    machine: str  # its kind of processor, such as x86_64
-    libc: str  # version of its C library
+    machine: str  # the host's processor architecture, such as x86_64
+    libc: str  # the version of the host's C library
     free_bytes: int
-    wanted: list[str]  # files that it lacked
-    linked: list[str]  # data that it has at the same path as this machine
-    absent: list[str] = []  # data that it does not have after the copy
+    wanted: list[str]  # files that the host lacked before the copy
+    linked: list[str]  # data paths that the host already has, at the same path as this machine
+    absent: list[str] = []  # data paths that the host still lacks after the copy
 
     def path(self, path: str) -> str:
         """Returns where a file or folder of this machine is on the host."""
@@ -56,7 +59,7 @@ class Copied(msgspec.Struct, frozen=True):
 
 
 class Project:
-    """The script, its modules and its data."""
+    """The user's files to copy to other hosts: the script, its modules and its data."""
 
     def __init__(self, files: Sequence[str], data: Sequence[str]) -> None:
         self.folder = os.getcwd()
@@ -64,7 +67,7 @@ class Project:
         self._files = [os.path.abspath(file) for file in files]
 
     def order(self, environment: Environment | None) -> tuple[dict[str, object], dict[str, CopiedFile]]:
-        """Returns what ``host_copy.py`` shall have, and the files by their paths there."""
+        """Returns the request that lists all files for ``host_copy.py``, and the files by their paths in the copy."""
         project = CopiedFiles()
         for path in [*self._files, *small(self.data)]:
             project.add(path)
@@ -92,8 +95,10 @@ def _key(*texts: str) -> str:
 
 
 class Copies:
-    """Copies to several hosts, each in a thread of its own. ``environment``: None if the hosts have the same Python and
-    packages as this machine."""
+    """Copies the script and Python to other hosts over SSH; one thread per host may call ``copy``.
+
+    ``environment``: the Python installation to copy; None if the hosts already have the same one.
+    """
 
     def __init__(self, project: Project, environment: Environment | None, progress: CopyProgress) -> None:
         self._order, self._files = project.order(environment)
@@ -133,7 +138,7 @@ class Copies:
         assert ssh.stdin is not None
         assert ssh.stdout is not None
         order = zlib.compress(json.dumps(self._order).encode(), 1)
-        with suppress(BrokenPipeError):  # why is in the output
+        with suppress(BrokenPipeError):  # ssh has ended, and its output has the reason
             ssh.stdin.write(program + host_copy.FRAME.pack(len(order), True) + order)
             ssh.stdin.flush()
         try:
@@ -159,7 +164,7 @@ class _Closed(Exception):
 
 
 def _answer(host: str, stream: IO[bytes]) -> dict[str, object]:
-    """Reads the next answer, and skips what login scripts print. Raises HostError with a host's own error."""
+    """Reads the host's next JSON answer, skipping the output of login scripts. Raises HostError if it is an error."""
     for line in stream:
         if line.startswith(host_copy.MARK):
             answer = msgspec.convert(json.loads(line.removeprefix(host_copy.MARK)), dict[str, object])
@@ -170,7 +175,7 @@ def _answer(host: str, stream: IO[bytes]) -> dict[str, object]:
 
 
 def pieces(files: Iterable[CopiedFile]) -> Iterator[bytes]:
-    """Yields the contents of the files, one after the other. Raises HostError if a file has become shorter."""
+    """Yields the concatenated contents of the files in chunks. Raises HostError if a file has become shorter."""
     piece = bytearray()
     for file in files:
         left = file.size
@@ -188,12 +193,13 @@ def pieces(files: Iterable[CopiedFile]) -> Iterator[bytes]:
 
 
 class Sender:
-    """Sends pieces, and compresses them while that is faster than sending them as they are."""
+    """Sends chunks of files, and compresses them while compressing a chunk takes less time than sending it."""
 
     def __init__(self, stream: IO[bytes], progress: CopyProgress) -> None:
         self._stream, self._progress = stream, progress
-        self._packing_s = 0.02  # time to compress a piece
-        self._sending_s = 0.0  # time to send as many bytes; a mean, since buffers take some pieces at once
+        self._packing_s = 0.02  # seconds to compress one chunk
+        # seconds to send one uncompressed chunk; a moving average, since buffers absorb some at once
+        self._sending_s = 0.0
 
     def send(self, pieces: Iterable[bytes]) -> None:
         ahead: deque[tuple[int, Future[tuple[bytes, bool]]]] = deque()

@@ -51,7 +51,7 @@ class CopyProgress:
     def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
         if self._is_live and self._hosts:
             sys.stderr.write("\r\x1b[2K")
-            sys.stderr.flush()  # ``say`` writes to standard output
+            sys.stderr.flush()  # clears the progress line before the next message goes to stdout
         if error is None and self._sent >= 1e6:
             took = _clock(time.monotonic() - self._began_s)
             where = "~/.cache/paceline there, for the next run"

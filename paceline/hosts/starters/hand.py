@@ -1,5 +1,6 @@
-"""The hand of a machine in a run of ``--hosts``: starts and ends its workers, keeps a copy of the run's directory, and
-starts a new coordinator if the old one's machine is lost. ``protocol/hosts/succession.py`` decides.
+"""The agent process ("hand") of a machine in a ``--hosts`` run. It starts and ends the machine's workers, and keeps a
+copy of the run's directory. If the coordinator's machine is lost, it may start a new coordinator
+(``protocol/hosts/succession.py`` decides).
 
     coordinator (hands.py) <--socket--> hand of its machine: the leader <--links--> other hands --start--> workers
 
@@ -62,35 +63,42 @@ _SUCCESSOR = "paceline.cli.successor"
 _TICK_S = 1.0
 _SOON_S = 0.2
 _HANDOVER_S = 60.0  # time limit for sending the last checkpoint at a shutdown; systemd waits for 90 s
-_LAST_S = 3.0  # time limit for sending the last lines of the run's files
+_LAST_S = 3.0  # time limit for sending the last lines of the run's logs and metrics
 
 
 class Hand:
-    """``line``: to the coordinator, for the hand that ``paceline run`` starts beside itself. Raises HostError."""
+    """The agent of one machine: starts its workers, and takes over if the coordinator's machine is lost.
+
+    ``line``: the socket to the coordinator; None if that runs on another machine. Raises HostError.
+    """
 
     def __init__(self, order: Order, line: HandLine | None) -> None:
         self._me, self._directory = order.me, order.directory
         self._folder = hand_folder(order.directory, order.me)
         workers = [order.ranks.count(machine) for machine in range(len(order.machines))]
         self._rules = Succession(order.me, workers, order.fewest if order.has_standby else None, leads=bool(line))
-        self._steps = SimpleQueue[Callable[[], None]]()  # what the main thread does next
+        self._steps = SimpleQueue[Callable[[], None]]()  # queue of callbacks for the main thread
         self._workers = Processes(lambda over: self._steps.put(partial(self._worker_ended, over)))
         self._last_step = StandbyWorker(self._folder)
-        self._control = ScaleSocket(self._folder)  # for ``paceline stop``
+        self._control = ScaleSocket(self._folder)  # the socket on which ``paceline stop`` reaches this process
         self._links = HandLinks(order, _own_address(order), lambda event: self._steps.put(partial(self._heard, event)))
         self._order = order
-        self._obeyed, self._hears = self._rules.term.coordinator, False  # also read by ``_receive_copies``
-        self._copies: Link | None = None  # from the leader
-        self._has_yielded = False  # True until the coordinator that has yielded has ended
-        # While this hand leads:
+        # The coordinator that this agent follows, and whether it is heard from. The thread for file copies reads both.
+        self._obeyed, self._hears = self._rules.term.coordinator, False
+        self._copies: Link | None = None  # the connection on which the coordinator's machine sends the run's files
+        # True while this machine's old coordinator, which has stepped down, may still be running
+        self._has_yielded = False
+        # The following fields are used only while the coordinator runs on this machine.
         self._line: HandLine | None = None
-        self._successor: subprocess.Popen[bytes] | None = None  # the coordinator, unless that is ``paceline run``
+        # the coordinator process that this agent has started in a takeover
+        self._successor: subprocess.Popen[bytes] | None = None
         self._view: View | None = None
         self._trained: TrainedSoFar | None = None
         self._senders = CopySenders()
         self._standby: int | None = None
         self._shuts_down = False  # True after SIGTERM
-        self._handover_s: float | None = None  # until when the last checkpoint is sent; None: no handover has begun
+        # deadline for sending the last checkpoint at a shutdown; None before that
+        self._handover_s: float | None = None
         if line is not None:
             self._listen(line)
 
@@ -98,7 +106,7 @@ class Hand:
         """Blocks until the run is over for this machine."""
         threading.Thread(target=self._receive_copies, daemon=True).start()
         signal.signal(signal.SIGTERM, lambda *_: self._steps.put(self._shut_down))
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # systemd sends it after SIGTERM; workers inherit this
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # systemd sends SIGHUP after SIGTERM; workers inherit this setting
         self._name_coordinator()
         due_s = time.monotonic()
         while not self._rules.is_over:
@@ -129,7 +137,7 @@ class Hand:
                 self._order.save()
 
     def _check_links(self, line: HandLine, standby: int) -> None:
-        """Warns of machines that the standby could not continue with."""
+        """Warns the user of machines that cannot reach the standby machine, and would be left out after a takeover."""
         for machine in self._rules.present:
             if machine not in (self._me, standby) and self._links.lacks_link(machine, standby):
                 name, there = (self._order.machines[one].name for one in (machine, standby))
@@ -142,7 +150,7 @@ class Hand:
         return messages.Scaled()
 
     def _carry_out(self) -> None:
-        """Does what the last decision asks for."""
+        """Acts on the failover state: steps down, ends an old coordinator's workers, and updates the coordinator."""
         rules = self._rules
         if self._line is not None and not rules.leads:
             self._yield(self._line)
@@ -176,11 +184,12 @@ class Hand:
         self._links.close()
         self._control.close()
         if self._copies is not None:
-            self._copies.close(_LAST_S)  # waits until the last piece is written
+            self._copies.close(_LAST_S)  # waits until the last received file data is written
         if self._successor is not None:
             with suppress(subprocess.TimeoutExpired):
                 self._successor.wait(_LAST_S)
-        if self._rules.beat.has_ended or self._rules.stops:  # else ``paceline attach`` may find the run later
+        # an unfinished run keeps its saved settings, so that ``paceline attach`` can rejoin it
+        if self._rules.beat.has_ended or self._rules.stops:
             self._order.forget()
         if self._has_finished and not decode_job(self._order.job).keeps_checkpoints:
             Checkpoints(self._directory).clear()
@@ -190,12 +199,12 @@ class Hand:
         return any(one.status == "done" for one in read_records(self._directory / "summary.json", Summary))
 
     def _shut_down(self) -> None:
-        """Handles SIGTERM. A leader first makes its coordinator save a checkpoint, which the standby continues from."""
+        """Handles SIGTERM. A coordinator on this machine first saves a checkpoint, for the standby to continue from."""
         self._shuts_down = True
         if self._line is None:
             self._rules.shut_down()
 
-    # --- other hands ---
+    # --- the agents of other machines ---
 
     def _heard(self, event: Event) -> None:
         other = event.link.peer.rank
@@ -232,7 +241,7 @@ class Hand:
             self._links.send(self._rules.term.leader, over)
 
     def _receive_copies(self) -> None:
-        """Keeps a link to the leader, which sends the run's files. Runs in a thread of its own."""
+        """Keeps a connection to the coordinator's machine, which sends the run's files. Runs in its own thread."""
         rules, source = self._rules, self._obeyed
         while True:
             link = self._copies
@@ -276,8 +285,9 @@ class Hand:
         if self._view is None or self._view.heir is None or self._has_finished:
             self._senders.hand_over(False)
             self._rules.coordinator_ended()
-        else:  # this hand still sends beats until the standby has the checkpoint
-            (self._directory / "summary.json").unlink(missing_ok=True)  # the run has not ended
+        else:  # this agent keeps sending heartbeats until the standby machine has the checkpoint
+            # the run continues on another machine, so it has no summary yet
+            (self._directory / "summary.json").unlink(missing_ok=True)
             self._handover_s = time.monotonic() + _HANDOVER_S
             self._senders.finish()
 
@@ -323,14 +333,19 @@ class Hand:
 
 
 def _own_address(order: Order) -> tuple[str, int]:
-    """Returns where this hand listens: where an earlier hand of this machine did, else towards the first machine."""
+    """Returns the address and port at which this agent listens.
+
+    Reuses those of this machine's earlier agent; else takes the interface that reaches the run's first machine.
+    """
     first, job = order.addresses[0], decode_job(order.job)
     assert first is not None
     return order.addresses[order.me] or (address_towards(first[0]), job.port and job.port + job.places)
 
 
 def _settled(order: Order) -> Order:
-    """Creates the hand's folder, and returns the order with what an earlier hand of this machine has saved."""
+    """Creates this agent's folder, and returns its settings: those that an earlier agent of the same run has saved
+    there, else ``order`` with this machine's paths.
+    """
     for directory in (order.directory.absolute(), Path.home() / "runs" / order.directory.name):
         with suppress(OSError):
             hand_folder(directory, order.me).mkdir(parents=True, exist_ok=True)
@@ -346,7 +361,7 @@ def _settled(order: Order) -> Order:
 
 
 def main(line: int = -1) -> NoReturn:
-    """Is this machine's hand. ``line``: file descriptor of the socket to the coordinator that has started it."""
+    """Runs this machine's agent. ``line``: file descriptor of the socket to a coordinator on this machine, or -1."""
     order = msgspec.json.decode(sys.stdin.buffer.read(), type=Order)
     name_process("paceline:hand", [order.directory.name])
     with ExitStack() as opened:

@@ -1,7 +1,8 @@
-"""Connects the hand of a machine with the hands of all others.
+"""Connects the agent process ("hand") of a machine with the agents of all other machines.
 
-A hand connects to those with lower numbers, whose addresses it learns from their news. So while the first machine
-coordinates, only that one needs open ports. The links always use TLS, also with ``--insecure``: they start programs.
+An agent connects to those with lower numbers, whose addresses it learns from heartbeats. So while the first machine
+coordinates, only that machine needs open ports. The links always use TLS, even with ``--insecure``, since they can
+start programs.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ from paceline.network.tls import Credentials
 from paceline.protocol.hosts.link_session import LinkLimits, Peer
 from paceline.protocol.hosts.succession import Beat
 
-HAND, COPIES = "hand", "copies"  # roles of links. Files have their own, so that they delay no beat.
+HAND, COPIES = "hand", "copies"  # kinds of connection; files use a separate one, so that they delay no heartbeat
 _PATIENCE = LinkLimits(heartbeat_s=1.0, silence_s=5.0, give_up_s=10.0, window_bytes=8 * 2**20)
 _MISSING_TICKS = 30
 _DIAL_S, _AGAIN_S, _LAST_S = 10.0, 0.5, 2.0
 
 
 class News(msgspec.Struct, frozen=True, tag=6):
-    """Hand to hand, once a tick."""
+    """The heartbeat that each machine's agent sends to all others once a second, with the addresses that it knows."""
 
     beat: Beat
     addresses: tuple[Address | None, ...]
@@ -42,14 +43,19 @@ class News(msgspec.Struct, frozen=True, tag=6):
 
 
 class HandLinks:
-    """Listens at ``address``. ``sink`` gets the events of all links, in their threads. Raises HostError."""
+    """The connections to the agents of all other machines.
+
+    Listens at ``address``. ``sink`` gets the events of all connections, in their threads. Raises HostError.
+    """
 
     def __init__(self, order: Order, address: Address, sink: Callable[[Event], None]) -> None:
         self._order, self._sink = order, sink
         self._credentials = Credentials.issue(JobKey(bytes.fromhex(order.key)))
-        self._links = dict[int, Link]()  # by machine
-        self._linked = dict[int, tuple[int, ...]]()  # by machine: see ``News``
-        self._missing = Counter[tuple[int, int]]()  # for how many ticks two machines have had no link
+        self._links = dict[int, Link]()  # machine index -> the connection to its agent
+        # machine index -> the machines to which it has reported a connection
+        self._linked = dict[int, tuple[int, ...]]()
+        # pair of machines -> for how many seconds they have had no connection
+        self._missing = Counter[tuple[int, int]]()
         self.addresses = list(order.addresses)
         self._listener = Listener(self._settings(HAND, self._heard), *address, on_refused=lambda why: None)
         self.address = self.addresses[order.me] = address[0], self._listener.port
@@ -57,7 +63,7 @@ class HandLinks:
             threading.Thread(target=self._keep_connected, args=(other,), daemon=True).start()
 
     def send(self, machine: int, message: News | Start | Over) -> bool:
-        """Never blocks. Returns False if there is no link to the machine."""
+        """Sends a message to a machine's agent, without blocking. Returns False if that fails."""
         with suppress(KeyError, LinkEnded, TimeoutError):
             self._links[machine].send(message, timeout_s=0)
             return True
@@ -73,20 +79,20 @@ class HandLinks:
             self.addresses[machine] = self.addresses[machine] or address
 
     def lacks_link(self, machine: int, other: int) -> bool:
-        """Call this once a tick. True once, when ``machine`` has had no link to ``other`` for half a minute."""
+        """Returns True once, when ``machine`` has had no link to ``other`` for 30 s. Call this once a second."""
         is_missing = other not in self._linked.get(machine, (other,))
         self._missing[machine, other] = self._missing[machine, other] + 1 if is_missing else 0
         return self._missing[machine, other] == _MISSING_TICKS
 
     def dial(self, machine: int, role: str, sink: Callable[[Event], None]) -> Link | None:
-        """Returns a new link to a machine's hand, or None after some seconds without one."""
+        """Connects to a machine's agent. Returns None if its address is unknown or the connection fails."""
         if (address := self.addresses[machine]) is not None:
             with suppress(HostError):
                 return connect(self._settings(role, sink), address, _DIAL_S)
         return None
 
     def close(self) -> None:
-        """Waits a moment until the other hands have the last messages."""
+        """Closes all connections. Waits up to _LAST_S until the other agents have received the last messages."""
         links = list(self._links.values())
         closing = [threading.Thread(target=one.close, args=(_LAST_S,), daemon=True) for one in links]
         for thread in closing:

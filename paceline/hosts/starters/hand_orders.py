@@ -1,4 +1,4 @@
-"""What a hand (hand.py) is told at its start, and what it exchanges with the coordinator on its machine."""
+"""The settings of a machine's agent process (hand.py), and the messages between the agent and the coordinator."""
 
 from __future__ import annotations
 
@@ -22,38 +22,38 @@ NOT_REACHED = -1000  # in place of an exit code: the worker was not started, sin
 
 
 class Machine(msgspec.Struct, frozen=True):
-    """A machine of the run. Paths are those of this machine."""
+    """Describes one machine of the run. The paths are valid on that machine."""
 
-    name: str  # as the user calls it
-    host: str  # see ``this_host``
+    name: str  # the machine's name in messages to the user
+    host: str  # the host ID that ``this_host()`` returns on the machine
     cores: int
     script: str
     args: tuple[str, ...]
-    directory: str  # of the run
+    directory: str  # the run's directory
 
 
 class Order(msgspec.Struct, frozen=True):
-    """What a new hand reads from its standard input. Machine 0 is the one of ``paceline run``."""
+    """The settings that a machine's new agent process reads from stdin. Machine 0 is where ``paceline run`` began."""
 
-    name: str  # of the run's links
+    name: str  # the run's random name, which both ends of a connection must send
     key: str  # the job key in hex
-    job: dict[str, Any]  # see ``encode_job``
+    job: dict[str, Any]  # the run's configuration, encoded as a dict
     argv: tuple[str, ...]
     hash_seed: str
     machines: tuple[Machine, ...]
-    ranks: tuple[int, ...]  # the machine of each worker, as the run begins
-    fewest: int  # how many workers the run needs
+    ranks: tuple[int, ...]  # rank -> index of the worker's machine at the start of the run
+    fewest: int  # the fewest workers with which the run can continue
     has_standby: bool
-    addresses: tuple[Address | None, ...]  # where the hands listen; None if that is not known yet
+    addresses: tuple[Address | None, ...]  # by machine: where its agent listens; None if not known yet
     me: int = 0
-    folder: str = ""  # the hand's working directory, once it runs
+    folder: str = ""  # the agent's working directory; empty until the agent runs
 
     @property
     def directory(self) -> Path:
         return Path(self.machines[self.me].directory)
 
     def save(self) -> None:
-        """Saves this order so that the machine can rejoin the run. Only the owner can read it. Raises OSError."""
+        """Saves these settings so that the machine can rejoin the run; only the owner can read them. Raises OSError."""
         path = hand_folder(self.directory, self.me) / ORDER
         new = path.with_suffix(".tmp")
         with open(new, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
@@ -66,7 +66,7 @@ class Order(msgspec.Struct, frozen=True):
 
 
 def saved_order(folder: Path) -> Order | None:
-    """Returns the order that a hand has saved in its folder, or None."""
+    """Returns the settings that a machine's agent has saved in ``folder``, or None."""
     try:
         return msgspec.json.decode((folder / ORDER).read_bytes(), type=Order)
     except (OSError, msgspec.DecodeError):
@@ -74,47 +74,50 @@ def saved_order(folder: Path) -> Order | None:
 
 
 class Takeover(msgspec.Struct, frozen=True):
-    """What a coordinator that continues the run reads from its standard input."""
+    """The settings that a new coordinator reads from stdin when it takes over from a lost one."""
 
     order: Order
-    part: tuple[int, ...]  # the machines with which it begins, its own first
-    lost: int  # the machine of the coordinator before it
+    part: tuple[int, ...]  # the machines with which the new coordinator begins, its own first
+    lost: int  # the index of the previous coordinator's machine
 
 
 class Start(msgspec.Struct, frozen=True, tag=1):
-    """Coordinator to a machine's hand: start a worker. An earlier process of this worker is killed first."""
+    """Tells a machine's agent to start a worker. The agent first kills any earlier process of this worker."""
 
     machine: Number
     attempt: Number  # how often the worker was started before
     task: ActorTask
-    term: Term = Term()  # set by the leader
+    term: Term = Term()  # the election term, set by the agent on the coordinator's machine; stale requests are ignored
 
 
 class Over(msgspec.Struct, frozen=True, tag=2):
-    """Hand to coordinator: a worker's process has ended."""
+    """Tells the coordinator that a worker's process has ended. Sent by the agent of the worker's machine."""
 
     rank: Number
     attempt: Number
     code: int
-    said: str  # its last output
+    said: str  # the last output of the process
 
 
 class TrainedSoFar(msgspec.Struct, frozen=True, tag=3):
-    """Coordinator to leader: the run's progress. The first one says that the run's files can be copied."""
+    """The run's progress, sent by the coordinator to its machine's agent. The first one starts the copying of files."""
 
     step: int
     samples: int
 
 
 class View(msgspec.Struct, frozen=True, tag=4):
-    """Leader to coordinator, after each change."""
+    """The state of the run's machines.
 
-    address: Address  # of the leader
-    present: tuple[int, ...]  # the machines whose hands obey the coordinator
-    standby: int | None = None  # the machine that can continue the run now
+    The agent on the coordinator's machine sends it to the coordinator on changes.
+    """
+
+    address: Address  # where the agent on the coordinator's machine listens
+    present: tuple[int, ...]  # the machines whose agents follow this coordinator
+    standby: int | None = None  # the machine that could take over the run now; None if there is none
     stops: bool = False  # True once the user has asked to stop the run
-    winner: int | None = None  # the machine to whose coordinator this one must yield
-    shuts_down: bool = False  # True once the leader has got SIGTERM
+    winner: int | None = None  # the machine whose coordinator replaces this one; None while this one continues
+    shuts_down: bool = False  # True once the agent on the coordinator's machine has received SIGTERM
 
     @property
     def heir(self) -> int | None:
@@ -123,7 +126,7 @@ class View(msgspec.Struct, frozen=True, tag=4):
 
 
 class UserLine(msgspec.Struct, frozen=True, tag=5):
-    """Leader to coordinator: a line for the user."""
+    """A line of text for the user, which the agent on the coordinator's machine sends to the coordinator."""
 
     text: str
 
@@ -132,14 +135,14 @@ Local = Start | Over | TrainedSoFar | View | UserLine
 
 
 class HandLine:
-    """The socket between a coordinator and the hand of its machine. The kernel closes it when either is killed."""
+    """The socket between a coordinator and its machine's agent process. The kernel closes it when either is killed."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock, self._lock = sock, threading.Lock()
         sock.set_inheritable(False)
 
     def send(self, message: Local) -> None:
-        """Does nothing if the other process has ended. Any thread may call this."""
+        """Sends a message, or does nothing if the other process has ended. Any thread may call this."""
         with self._lock, suppress(OSError):
             self._sock.sendall(msgspec.json.encode(message) + b"\n")
 

@@ -1,5 +1,7 @@
-"""Has a worker started wherever the coordinator waits for one, by the hand of its machine (hand.py). Tells the launcher
-which machines are lost, and which are back."""
+"""Asks each machine's agent process (hand.py) to start the workers that the coordinator waits for.
+
+Tells the launcher which machines are lost, and which are back.
+"""
 
 from __future__ import annotations
 
@@ -37,41 +39,46 @@ from paceline.hosts.starters.worker_processes import Processes
 from paceline.protocol import messages
 from paceline.protocol.hosts.succession import LOST_TICKS
 
-Reach = Callable[[Order], subprocess.Popen[bytes]]  # starts the hand of machine ``me`` over SSH
+Reach = Callable[[Order], subprocess.Popen[bytes]]  # a function that starts a machine's agent process over SSH
 _TURN_S = 0.5
-_AGAIN_S = 2.0  # pause before a worker or a hand is started again
-_NOTICED_S = 4.0  # by how much the time limits of row servers and of hands may differ
-_BLOCKED_S = 600.0  # the same for a worker that could not connect, as behind a firewall
+_AGAIN_S = 2.0  # pause before a worker or a machine's agent is started again
+_NOTICED_S = 4.0  # how long after the loss of an embedding server the loss of its machine may be noticed
+_BLOCKED_S = 600.0  # pause before retrying a worker that could not connect, as behind a firewall
 
 
 class Hands(threading.Thread):
-    """Starts workers in a thread of its own, which also handles all that happens to them. Call ``close`` at the end.
+    """The thread that starts workers through their machines' agents, and handles their losses.
 
-    ``reach``: None if the coordinator has taken over, and has no SSH.
+    ``reach`` starts an agent over SSH; None after a takeover, when the coordinator has no SSH access. Call ``close`` at
+    the end.
     """
 
     def __init__(self, order: Order, line: HandLine, reach: Reach | None) -> None:
         super().__init__(name="paceline-hands", daemon=True)
         self._order, self._line, self._reach = order, line, reach
-        self._steps = SimpleQueue[Callable[[], None] | None]()  # what this thread does next; None: it ends
-        self._sessions = Processes(lambda over: self._steps.put(partial(self._session_ended, over)))  # by machine
-        self._reach_s = dict[int, float]()  # by machine: from when its hand may be started again
+        # queue of callbacks for this thread; None ends the thread
+        self._steps = SimpleQueue[Callable[[], None] | None]()
+        # the ssh process of each machine's agent
+        self._sessions = Processes(lambda over: self._steps.put(partial(self._session_ended, over)))
+        self._reach_s = dict[int, float]()  # machine -> earliest time at which its agent may be started again
         self._view: View | None = None
-        self._met = set[int]()  # machines whose hands have obeyed this coordinator
-        self._has_lost = threading.Event()  # set if a machine was lost since ``begin``
+        self._met = set[int]()  # machines whose agents have followed this coordinator at some time
+        self._has_lost = threading.Event()  # set if a machine was lost since training last started
         self._attempts = Counter[int]()  # by rank: how often a worker was started
-        self._requests = list[messages.AnyMessage]()  # for the launcher, which may not listen yet
+        self._requests = list[messages.AnyMessage]()  # queued messages for the launcher, which may not listen yet
         self._began_s, self._told = time.monotonic(), TrainedSoFar(-1, 0)
-        self._standby: int | None = None  # the last one that the user was told of
-        self.trained: TrainedSoFar | None = None  # set by the caller once the run has begun
+        self._standby: int | None = None  # the last standby machine that was announced to the user
+        self.trained: TrainedSoFar | None = None  # the run's steps and samples so far; None until training has begun
         self.refusal = ""  # why a lost worker could not be started again
-        self.winner: int | None = None  # the machine to whose coordinator this one has yielded
+        self.winner: int | None = None  # the machine whose coordinator has replaced this one, or None
         self.heir: str | None = None  # name of the machine that continues the run, if this one shuts down
 
     def begin(self, ranks: Sequence[int], workers: int, task: Callable[[int], ActorTask], report: int) -> None:
-        """Called before each launcher starts. ``ranks``: the machine of each worker; the first ``workers`` of them
-        begin. ``task``: returns the task of the worker of a rank. ``report``: file descriptor for reading the reports
-        of proxies."""
+        """Prepares to start workers. Called before each start or restart of training.
+
+        ``ranks``: the machine index of each rank; only the first ``workers`` ranks start at once. ``task(rank)``
+        describes the worker to start. ``report``: file descriptor for reading the status lines of proxies.
+        """
         self.trained = None
         self._steps.put(partial(self._reset, ranks, workers, task))
         threading.Thread(target=self._read_reports, args=(report, task), daemon=True).start()
@@ -83,19 +90,22 @@ class Hands(threading.Thread):
         self._ranks, self._task = ranks, task
         self._awaited = dict[int, float | None]()  # rank of a worker that has not connected -> when to start it
         self._known = set[int]()  # ranks of workers that have been connected
-        self._out = dict.fromkeys(range(workers, len(ranks)), 0.0)  # rank that the run does without -> when it may join
-        self._leaving = dict[int, float]()  # rank that the launcher must give up -> for how many seconds
+        # rank that is not in the run -> earliest time at which it may join
+        self._out = dict.fromkeys(range(workers, len(ranks)), 0.0)
+        self._leaving = dict[int, float]()  # rank that the launcher must remove -> seconds until it may join again
         self._has_lost.clear()
 
     def await_losses(self) -> Sequence[int]:
-        """Returns the machines that are left after row servers were lost. Their loss may be noticed a moment before
-        that of their machine, so this waits for it."""
+        """Returns the machines that are left after embedding servers were lost.
+
+        First waits up to _NOTICED_S, since a server's loss may be noticed before the loss of its machine.
+        """
         self._has_lost.wait(_NOTICED_S)
         return () if self._view is None else self._view.present
 
     @property
     def is_ending(self) -> bool:
-        """True if this coordinator must not train any more: it has yielded, was stopped, or its machine shuts down."""
+        """True if this coordinator must stop training: it was replaced or stopped, or its machine shuts down."""
         return self.winner is not None or (self._view is not None and (self._view.stops or self._view.shuts_down))
 
     def tell(self, text: str) -> None:
@@ -103,12 +113,12 @@ class Hands(threading.Thread):
         self._steps.put(lambda: self._requests.append(messages.Alarm(text, "machine")))
 
     def close(self) -> None:
-        """Ends this thread. The hands end, too, unless another coordinator has the run."""
+        """Ends this thread. The machines' agents end too, unless another coordinator continues the run."""
         self._steps.put(None)
         if self.ident is not None:
             self.join()
         self._line.hang_up()
-        self._sessions.end()  # a hand outlives its SSH session
+        self._sessions.end()  # ends only the ssh processes: an agent outlives its SSH session
 
     def run(self) -> None:
         while True:
@@ -139,7 +149,7 @@ class Hands(threading.Thread):
         self._steps.put(lambda: self._requests.append(messages.Failed.of(lost)))
 
     def _reported(self, rank: int, what: str, task: Callable[[int], ActorTask]) -> None:
-        if task is not self._task:  # the proxy of an earlier launcher
+        if task is not self._task:  # ignores reports of proxies from before the last restart
             return
         self._awaited.pop(rank, None)
         if what == WAITS:
@@ -188,15 +198,17 @@ class Hands(threading.Thread):
         if view.shuts_down and not before.shuts_down:
             if self.heir is not None:
                 self.tell(f"{self._called(self._order.me)} shuts down; {self.heir} will continue the run")
-            os.kill(os.getpid(), signal.SIGTERM)  # counts once, also if the system has sent it to this process too
+            # stops the run; harmless if the system has sent this process SIGTERM too
+            os.kill(os.getpid(), signal.SIGTERM)
 
     def _change_workers(self) -> None:
-        """Gives up the workers of lost machines, if enough are left. They join again when their machine is back."""
+        """Removes the workers of lost machines if enough are left, and adds them again when their machine is back."""
         if self._view is None or self._order.fewest == len(self._ranks):
             return
         present, now_s = self._view.present, time.monotonic()
         are_enough = sum(machine in present for machine in self._ranks) >= self._order.fewest
-        is_late = self._reach is None and now_s > self._began_s + LOST_TICKS  # for hands that have never obeyed
+        # after a takeover, a machine that has not reported by now counts as lost
+        is_late = self._reach is None and now_s > self._began_s + LOST_TICKS
         for rank, machine in enumerate(self._ranks):
             is_lost = machine not in present and (machine in self._met or is_late)
             if is_lost and are_enough and rank not in self._out:
@@ -214,7 +226,7 @@ class Hands(threading.Thread):
         addresses = (self._view.address, *self._order.addresses[1:])
         for machine in set(self._ranks) - set(self._view.present):
             if machine not in self._sessions and time.monotonic() >= self._reach_s.get(machine, 0.0):
-                self._reach_s[machine] = math.inf  # until the end of the session is handled
+                self._reach_s[machine] = math.inf  # no further attempt until this SSH session has ended
                 self._sessions.add(machine, 0, self._reach(replace(self._order, me=machine, addresses=addresses)))
 
     def _session_ended(self, over: Over) -> None:
@@ -237,12 +249,14 @@ class Hands(threading.Thread):
 
     def _failed(self, rank: int, over: Over) -> None:
         """Handles the end of a worker that has not connected."""
-        if rank in self._known or over.code == NOT_REACHED:  # may work later
+        # the worker has connected before, or its machine did not answer: try again
+        if rank in self._known or over.code == NOT_REACHED:
             self.refusal = over.said.rpartition("\n")[2]
             self._awaited[rank] = time.monotonic() + _AGAIN_S
             return
         error = never_connected(rank, self._called(self._ranks[rank]), over.said)
-        if self._reach is None and self._ranks[rank] != self._order.me:  # a run that has trained continues without it
+        # after a takeover, the run continues without this worker
+        if self._reach is None and self._ranks[rank] != self._order.me:
             self.tell(f"warning: {error}")
             self._leaving[rank] = _BLOCKED_S
         else:

@@ -22,14 +22,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO
 
-MARK = b"paceline: "  # login scripts may print before an answer
-FRAME = struct.Struct("!I?")  # length, True if the frame is compressed
-_FROM = "files"  # folder with the other machine's files, at their paths there
-_ENVIRONMENT = "env"  # a virtual environment, whose packages are in _FROM
+MARK = b"paceline: "  # prefix of each answer, to tell it from the output of login scripts
+FRAME = struct.Struct("!I?")  # header of a frame: its length in bytes, and whether it is compressed
+_FROM = "files"  # the folder that holds the other machine's files, under their original paths
+_ENVIRONMENT = "env"  # the folder of a virtual environment that uses the copied packages
 
 
 def main() -> None:
-    """Copies what the order on standard input names. Answers with ``{"error": ...}`` if this host cannot store it."""
+    """Receives the files that the request on stdin lists. Answers ``{"error": ...}`` if they cannot be stored."""
     stream = sys.stdin.buffer
     try:
         order = json.loads(zlib.decompress(stream.read(FRAME.unpack(stream.read(FRAME.size))[0])))
@@ -55,16 +55,23 @@ def _name(text: str) -> str:
 
 
 class HostCopy:
-    """The copy in folder ``root``. Writes nowhere else. Paths are those of the other machine, without the first "/"."""
+    """The copy of another machine's files in folder ``root``.
+
+    Writes nowhere else. Path arguments are those of the other machine, without the leading "/".
+    """
 
     def __init__(self, root: str) -> None:
         self._root = root
-        self._folders: set[str] = set()  # that are known to be in the copy
-        self._links: list[str] = []  # data that this host has at the same path
-        self._wanted: list[list[Any]] = []  # [path, size, time in ns, mode, path of a file with the same content]
+        self._folders: set[str] = set()  # folders that are known to exist in the copy
+        self._links: list[str] = []  # data paths that this host already has; they are linked, not copied
+        # files to receive, each as [path, size, time in ns, mode, path of a file with the same content]
+        self._wanted: list[list[Any]] = []
 
     def compare(self, order: dict[str, Any]) -> dict[str, Any]:
-        """Returns which files are missing here or differ. Removes files of earlier runs that the order lacks."""
+        """Returns a report of the files that are missing here or differ.
+
+        Removes old files that are no longer listed.
+        """
         self._links = [path for path in order["data"] if os.path.exists("/" + path)]
         for group, listed in order["groups"].items():
             files = [file for file in listed if not any(_is_in(file[0], path) for path in self._links)]
@@ -84,7 +91,7 @@ class HostCopy:
         return os.path.exists(self._path(path))
 
     def _remember(self, group: str, paths: list[str]) -> None:
-        """Writes down the files of a group. Removes those that were written down before, and are not in it now."""
+        """Saves the list of a group's files, and deletes the files that were only in its previous list."""
         folder = os.path.join(self._root, "lists")
         os.makedirs(folder, exist_ok=True)
         name = os.path.join(folder, group)
@@ -93,7 +100,7 @@ class HostCopy:
                 for path in set(json.load(file)).difference(paths):
                     with suppress(OSError):
                         os.unlink(self._path(path))
-                        os.removedirs(os.path.dirname(self._path(path)))  # only empty ones
+                        os.removedirs(os.path.dirname(self._path(path)))  # removes only empty folders
         _write(name, json.dumps(paths))
 
     def _has(self, file: list[Any]) -> bool:
@@ -104,7 +111,7 @@ class HostCopy:
         return [found.st_size, found.st_mtime_ns] == file[1:3]
 
     def receive(self, stream: BinaryIO) -> None:
-        """Writes the wanted files. A file gets its name when it is complete, so a later run continues a broken copy."""
+        """Writes the missing files. Each is renamed when complete, so a later run can continue an interrupted copy."""
         content = _Frames(stream)
         for path, size, time_ns, mode, same in self._wanted:
             with _replacing(self._place(path)) as new:
@@ -118,10 +125,10 @@ class HostCopy:
                 os.utime(new, ns=(time_ns, time_ns))
 
     def finish(self, order: dict[str, Any]) -> None:
-        """Makes the virtual environment, and links to what this host has at the same path beside the script."""
+        """Creates the virtual environment, and symbolic links to this host's own data and files beside the script."""
         for folder in order["folders"]:
             self._place(folder + "/any")
-            with suppress(OSError):  # most hosts have no such folder
+            with suppress(OSError):  # most hosts do not have the script's folder at its original path
                 self._links += [folder + "/" + name for name in os.listdir("/" + folder)]
         for path in self._links:
             target = self._place(path)
@@ -145,7 +152,10 @@ class HostCopy:
         return os.path.join(self._root, _FROM, path)
 
     def _place(self, path: str) -> str:
-        """Returns ``_path``, and makes its folder. Replaces links on the way there, which may lead out of the copy."""
+        """Returns a file's path in the copy, and creates its folders.
+
+        Replaces symbolic links among these folders, since they may lead out of the copy.
+        """
         target = self._path(path)
         folder, missing = os.path.dirname(target), []
         while folder not in self._folders and folder != self._root:
@@ -160,7 +170,7 @@ class HostCopy:
 
 
 class _Frames:
-    """Reads the contents of files, which come one after the other."""
+    """Reads the concatenated contents of files from a stream of frames, and decompresses them."""
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream, self._left = stream, memoryview(b"")
@@ -194,7 +204,7 @@ def _replacing(path: str) -> Iterator[str]:
         os.replace(new, path)
     finally:
         with suppress(FileNotFoundError):
-            os.unlink(new)  # fails, unless an error came before
+            os.unlink(new)  # the temporary file still exists only after an error
 
 
 def _write(path: str, text: str) -> None:

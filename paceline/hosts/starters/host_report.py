@@ -1,5 +1,8 @@
-"""Reports what a host has for a run. ``paceline run --hosts`` sends the text of this file to Python on each host, which
-may lack paceline. So the file needs only the standard library."""
+"""Reports a host's versions, files and connectivity.
+
+``paceline run --hosts`` sends the text of this file to Python on each host, which may lack paceline. So the file needs
+only the standard library.
+"""
 
 import hashlib
 import importlib
@@ -14,8 +17,11 @@ _REACH_S = 10.0
 
 
 def report(root: str, files: list[str], paths: list[str], address: str, port: int) -> dict[str, Any]:
-    """Returns the fields of ``Report``. ``root``: the folder of paceline's source, if it is not installed. ``address``
-    and ``port``: where the machine that asks listens; "": the address from which its SSH connection comes."""
+    """Returns this host's versions, file hashes and connectivity: the fields of ``HostReport``.
+
+    ``root``: the folder of paceline's source, if it is not installed. ``address``, ``port``: where the asking machine
+    listens; an empty address means the source of the SSH connection.
+    """
     ends = [end.partition("%")[0] for end in os.environ.get("SSH_CONNECTION", "127.0.0.1 0 127.0.0.1").split()]
     address = address or ends[0]
     found: dict[str, Any] = {"address": address, "own": ends[2]}
@@ -27,7 +33,7 @@ def report(root: str, files: list[str], paths: list[str], address: str, port: in
     with suppress(OSError):
         socket.create_connection((address, port), _REACH_S).close()
         found["is_reached"] = True
-    with suppress(ImportError, AttributeError):  # the versions say what is missing
+    with suppress(ImportError, AttributeError):  # a missing version in the report shows which package is not installed
         found["torch"] = metadata.version("torch")
         sys.path.append(root)
         found["paceline"] = importlib.import_module("paceline").__version__

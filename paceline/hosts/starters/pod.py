@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 _LOOK_S = 2.0
-_GRACE_S = 30.0  # a pod that is evicted lives this long beside its replacement, and copies its last checkpoint
+_GRACE_S = 30.0  # how long an evicted first pod may still run beside its replacement, to copy its last checkpoint
 
 
 def main(command: Sequence[str]) -> int:
@@ -35,14 +35,15 @@ def main(command: Sequence[str]) -> int:
             code = torchrun.wait(_LOOK_S)
             return code if code >= 0 else 128 - code
     sys.stderr.write(f"paceline: the first pod, {name}, was replaced; this container exits to be restarted\n")
-    torchrun.kill()  # it handles no signal while it waits for the store; its workers end with the container
+    # SIGKILL: torchrun handles no signal while it waits for the store. Its workers end with the container.
+    torchrun.kill()
     return 1
 
 
 def _addresses(name: str) -> set[str]:
     try:
         return {str(found[4][0]) for found in socket.getaddrinfo(name, None)}
-    except OSError:  # the pod does not exist yet, or any more
+    except OSError:  # the pod does not exist yet, or no longer exists
         return set()
 
 

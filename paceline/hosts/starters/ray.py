@@ -69,8 +69,10 @@ class RayCluster:
             warn_insecure()
 
     def _prepare(self, job: Job, least: int | None = None) -> None:
-        """Chooses nodes and reserves the proxies' ports. ``least``: the fewest workers to start with if there is
-        no room for all. None: wait for room."""
+        """Chooses nodes and reserves the proxies' ports.
+
+        ``least``: the fewest workers to start with if the cluster lacks resources for all; None: wait for resources.
+        """
         self._prepared.close()
         self._address = _address(self._ray, job)
         try:

@@ -56,8 +56,8 @@ class ActorTask(msgspec.Struct, frozen=True):
     store: int  # the port of torch's TCPStore, through which stages find each other
     seed: int
     hosts: tuple[str, ...] = ()  # by rank: the host of each worker, if several hosts average gradients
-    gpu: int = 0  # the worker's number among those of its host that see the same GPUs
-    is_standby: bool = False  # the worker saves the run's last step if the coordinator's machine is lost
+    gpu: int = 0  # the worker's local rank, which selects its GPU
+    is_standby: bool = False  # True if this worker saves the last step when the coordinator's machine is lost
 
 
 class Actor:
@@ -160,7 +160,7 @@ class Actors(threading.Thread):
             self._kill(running)
         self._room.release()
 
-    # --- starts members ---
+    # --- starting workers, stages and servers ---
 
     def _read_reports(self) -> None:
         """Reads the reports of proxies, and starts the processes that proxies wait for."""
@@ -183,7 +183,7 @@ class Actors(threading.Thread):
                 if what == WAITS:
                     self._start_actor(member._replace(stage=stage))
             if what != WAITS:
-                self._given_up.add(member)  # started again when a node has room
+                self._given_up.add(member)  # the worker is started again when a node has resources for it
                 self._has_room = True
 
     def _start_actor(self, member: _Member, tries: int = 1) -> None:
@@ -221,7 +221,7 @@ class Actors(threading.Thread):
         with contextlib.suppress(Exception):  # Ray raises various exceptions if the actor has ended
             self._ray.kill(running.actor)
 
-    # --- handles members that have ended ---
+    # --- processes that have ended ---
 
     def _handle_ended(self) -> None:
         pending = {running.ended: member for member, running in self._running.items()}
@@ -256,7 +256,7 @@ class Actors(threading.Thread):
 
     def _fail(self, member: _Member, error: PacelineError) -> None:
         """Ends the run with this error. Reports a worker's error to its proxy, all others to the launcher."""
-        from paceline.hosts.starters.remote_process import meet  # not at the top: it imports torch
+        from paceline.hosts.starters.remote_process import meet  # imported here, since the module imports torch
 
         self._end_actor(member)
         if member.role == "server" or member.stage:
@@ -278,7 +278,7 @@ class Actors(threading.Thread):
                 ask(self.directory, messages.Failed.of(self._error))
             self._error = None
 
-    # --- grows with the cluster ---
+    # --- adding workers when the cluster grows ---
 
     def _check_nodes(self) -> None:
         nodes = self._room.nodes

@@ -39,8 +39,10 @@ _LAST_S = 2.0  # time limit for sending the last output
 
 
 def main(parent: int, hand: int = -1) -> NoReturn:
-    """Runs the worker, pipeline stage or server described on standard input. Ends with process ``parent``. ``hand``:
-    file descriptor of a socket to this machine's hand, for the standby's worker."""
+    """Runs the worker, pipeline stage or server described on standard input. Ends with process ``parent``.
+
+    ``hand``: file descriptor of the socket on which this machine's agent may request a last checkpoint, or -1.
+    """
     die_with(parent)
     task = msgspec.json.decode(sys.stdin.buffer.read(), type=ActorTask)
     door = task.door
@@ -144,7 +146,8 @@ class _Output:
 
     def _forward(self) -> None:
         while data := os.read(self._readable, _CHUNK):
-            os.write(self._own[0], data)  # the Ray actor shows the last output if the worker never connects
+            # also writes to the original stdout, whose tail is shown if the worker never connects
+            os.write(self._own[0], data)
             self._worker.printed(data)
 
     def end(self) -> None:

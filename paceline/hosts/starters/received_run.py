@@ -39,7 +39,7 @@ ReadFile = Callable[[int], Iterable[bytes | memoryview]]
 
 @dataclass(frozen=True)
 class Place:
-    """Where this node has its runs, and the script that trains them."""
+    """The folder in which this node keeps its runs, and the path of the training script here."""
 
     folder: Path
     script: Path
@@ -71,7 +71,7 @@ def store(run: RunContents, read: ReadFile, place: Place, *, spare: float = 0.0)
             raise still_running(directory)
         arriving = Checkpoints(directory).arriving
         try:
-            shutil.rmtree(arriving, ignore_errors=True)  # left by a killed process
+            shutil.rmtree(arriving, ignore_errors=True)  # removes files that a killed process has left
             for name, size_bytes in run.files.items():
                 _write(arriving / name, read(size_bytes))
             _commit(run, arriving, directory, place.script)
@@ -84,7 +84,7 @@ def store(run: RunContents, read: ReadFile, place: Place, *, spare: float = 0.0)
 
 
 def copy_in(folder: Path, run_id: str, name: str) -> Path | None:
-    """Returns the directory of this run in ``folder``, if there is one. It may have another number at its end."""
+    """Returns the directory of this run in ``folder``, or None. Its name may have a different numeric suffix."""
     similar = sorted(path for path in folder.glob("*/") if path.name[:MINUTE] == name[:MINUTE])
     return next((path for path in (folder / name, *similar) if path.is_dir() and id_of(path) == run_id), None)
 
@@ -118,7 +118,7 @@ def _new_directory(folder: Path, run: RunContents) -> Path:
 
 
 def _write(path: Path, pieces: Iterable[bytes | memoryview]) -> None:
-    """Returns when the file is on disk."""
+    """Writes a file, and returns when it is on disk."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("wb") as file:
         file.writelines(pieces)
@@ -136,12 +136,14 @@ def _commit(run: RunContents, arriving: Path, directory: Path, script: Path) -> 
         raise ConfigError(f"the copy of run {run.name!r} has no checkpoint, and the run is not done")
     keep = config_file.load(arriving / "config.toml").get("keep")
     _localise(arriving, script)
-    os.utime(arriving / "config.toml", ns=(run.begun_ns, run.begun_ns))  # runs of one minute are sorted by this time
+    # restores the start time, which orders runs that began in the same minute
+    os.utime(arriving / "config.toml", ns=(run.begun_ns, run.begun_ns))
     (directory / "logs").mkdir(exist_ok=True)
     if "summary.json" not in run.files:
         (directory / "summary.json").unlink(missing_ok=True)
     for name in sorted(filter(RUN_FILE.fullmatch, run.files), key=lambda name: name == "run.json"):
-        (arriving / name).replace(directory / name)  # run.json is last, as it makes the folder a run
+        # run.json is moved last, since a folder with this file counts as a run
+        (arriving / name).replace(directory / name)
     checkpoints = Checkpoints(directory, max(keep, 1) if isinstance(keep, int) else 2)
     if checkpoint is None:
         checkpoints.clear()
@@ -150,7 +152,7 @@ def _commit(run: RunContents, arriving: Path, directory: Path, script: Path) -> 
 
 
 def _localise(directory: Path, script: Path) -> None:
-    """Replaces what holds only on the sending node: the script's path, the network interface, and the processes."""
+    """Replaces the settings that are valid only on the sending node: script path, network interface, process list."""
     config, path = directory / "config.toml", directory / "run.json"
     lines = [line for line in config.read_bytes().split(b"\n") if not line.startswith((b"script =", b"interface ="))]
     try:

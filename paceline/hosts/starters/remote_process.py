@@ -182,7 +182,7 @@ class ExitHandler:
             return STOPPED
         except KeyboardInterrupt:
             return 1
-        except PacelineError as error:  # such as a full disk, where the trained weights are to go
+        except PacelineError as error:  # for example, the disk for the trained weights is full
             self.report(error)
             return 1
         return self._code

@@ -27,7 +27,7 @@ class RankReport(msgspec.Struct, frozen=True):
 
 
 def answer(store: Any, coordinator: int, rank: int, own: RankReport) -> None:
-    """Reports this rank to rank 0, which is about to start coordinator number ``coordinator``."""
+    """Publishes this rank's host and key fingerprint for rank 0. ``coordinator``: the next coordinator's number."""
     store.set(_name(coordinator, rank), msgspec.json.encode(own))
 
 

@@ -29,7 +29,7 @@ from paceline.protocol.messages import Number
 
 PIECE_BYTES = 1 << 20
 _EVERY_S = 1.0
-_SHARE = 0.05  # of the time, for sending checkpoints
+_SHARE = 0.05  # the fraction of the time that may be spent on sending checkpoints
 _REWRITTEN = ("config.toml", "run.json", "summary.json")
 _GROWING = re.compile(r"metrics\.jsonl|events\.jsonl|logs/(?:worker|server)-\d{1,4}\.log")
 _OF_CHECKPOINT = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}")
@@ -46,21 +46,23 @@ class CopiedBytes(msgspec.Struct, frozen=True, tag=10):
 
 
 class Coming(msgspec.Struct, frozen=True, tag=11):
-    """Announces the pieces of a checkpoint."""
+    """Announces a checkpoint, whose files follow in chunks."""
 
     size_bytes: Number
 
 
 class Complete(msgspec.Struct, frozen=True, tag=12):
-    """The standby has all pieces of the checkpoint of ``step``. None: the run has no checkpoint yet, or both machines
-    have the same folder."""
+    """Tells the standby machine that the whole checkpoint of ``step`` was sent.
+
+    ``step`` is None if the run has no checkpoint yet, or both machines share the folder.
+    """
 
     step: Number | None
     samples: Number
 
 
 class Trouble(msgspec.Struct, frozen=True, tag=13):
-    """Standby to leader: why the copy cannot be written."""
+    """Tells the coordinator's machine why another machine cannot write its copy of the run."""
 
     why: Annotated[str, msgspec.Meta(max_length=2000)]
 
@@ -69,10 +71,10 @@ CopyMessage = CopiedBytes | Coming | Complete | Trouble
 
 
 class CopySender(threading.Thread):
-    """Sends the files of ``directory`` over a link, until the link ends or ``finish`` is called.
+    """Sends the files of ``directory`` to another machine, until the link ends or ``finish`` is called.
 
-    ``is_shared``: the other machine has the same folder, and needs no files. ``is_standby()``: it needs checkpoints.
-    ``samples_at(step)``: how many the run had trained on.
+    ``is_shared``: that machine shares the folder, and needs no files. ``is_standby()``: True if it also needs
+    checkpoints. ``samples_at(step)``: the number of samples trained on up to that step.
     """
 
     def __init__(
@@ -87,15 +89,17 @@ class CopySender(threading.Thread):
         super().__init__(name="paceline-copies", daemon=True)
         self.link, self._directory, self._is_shared = link, directory, is_shared
         self._is_standby, self._samples_at = is_standby, samples_at
-        self._rewritten, self._offsets = dict[str, bytes](), dict[str, int]()  # what was sent, by name
-        self._checkpoint: str | None = None  # name of the one that was sent; "" if there was none
+        # by file name: the content last sent; for append-only files, the number of bytes sent
+        self._rewritten, self._offsets = dict[str, bytes](), dict[str, int]()
+        self._checkpoint: str | None = None  # name of the checkpoint that was sent last; "" if the run had none
         self._due_s = 0.0  # time from which the next checkpoint may be sent
-        self._took_s = 0.0  # how long sending the last one took
+        self._took_s = 0.0  # seconds that sending the last checkpoint took
         self._is_last = threading.Event()
-        self.hands_over = False  # True if the run goes on without this machine: the last checkpoint is sent, no summary
+        # True if another machine will continue the run: sends the last checkpoint, and no summary
+        self.hands_over = False
 
     def finish(self) -> None:
-        """Makes the thread send the last lines, and close the link."""
+        """Makes the thread send the rest of the run's files, and then close the link."""
         self._is_last.set()
 
     def run(self) -> None:
@@ -103,7 +107,8 @@ class CopySender(threading.Thread):
             while self.link.ended is None and not self._is_last.is_set():
                 self._send_files()
                 if self._is_standby() and time.monotonic() >= self._due_s:
-                    with suppress(OSError, PacelineError):  # a newer checkpoint has replaced this one
+                    # the checkpoint may have been deleted for a newer one meanwhile
+                    with suppress(OSError, PacelineError):
                         self._send_checkpoint()
                 self._is_last.wait(_EVERY_S)
             self._send_files()
@@ -116,10 +121,12 @@ class CopySender(threading.Thread):
         if self._is_shared:
             return
         rewritten = dict[str, bytes]()
-        for name in _REWRITTEN:  # read first and sent last: a summary must not arrive before the last lines
+        # these files are read first and sent last, so that a summary never arrives before the last log lines
+        for name in _REWRITTEN:
             with suppress(OSError):
                 rewritten[name] = (self._directory / name).read_bytes()
-        if self.hands_over or not self._is_last.is_set():  # a run that returns to a checkpoint has one for a moment
+        # sends a summary only at the run's end: a restart from a checkpoint also writes one briefly
+        if self.hands_over or not self._is_last.is_set():
             rewritten.pop("summary.json", None)
         logs = (f"logs/{path.name}" for path in self._directory.glob("logs/*"))
         for name in filter(_GROWING.fullmatch, ("events.jsonl", "metrics.jsonl", *logs)):
@@ -156,14 +163,14 @@ class CopySender(threading.Thread):
                     self._send(one, file, None, sizes[one], is_of_checkpoint=True)
             self.link.send(Complete(step, self._samples_at(step)))
             self.link.flush()
-            # The faster of two counts, or a short cut of the cable would delay the next copy twenty times as long.
+            # Uses the faster of the last two transfers, or a short network outage would delay the next copy twentyfold.
             before_s, self._took_s = self._took_s, time.monotonic() - began_s
             self._due_s = began_s + min(before_s, self._took_s) / _SHARE
         self._checkpoint = name
 
 
 class CopySenders:
-    """The leader's senders, one for each other machine."""
+    """The threads that copy the run's files from the coordinator's machine, one for each other machine."""
 
     def __init__(self) -> None:
         self._senders = list[CopySender]()
@@ -186,7 +193,7 @@ class CopySenders:
         self.start()
 
     def wait(self, timeout_s: float) -> bool:
-        """Waits until all have sent their last piece, and returns whether they have. Call ``finish`` first."""
+        """Waits until all sender threads have ended, and returns False after a timeout. Call ``finish`` first."""
         until_s = time.monotonic() + timeout_s
         started = [sender for sender in self._senders if sender.ident is not None]
         for sender in started:
@@ -200,14 +207,17 @@ class CopySenders:
 
 
 class CopyReceiver:
-    """Writes what one link brings to ``directory``. ``incoming``: a folder on the same disk, for the checkpoint that
-    is arriving. ``saved(samples)`` is called when the run can be continued from this copy."""
+    """Writes the run's files that arrive on one connection to ``directory``.
+
+    ``incoming``: a folder on the same disk, for an arriving checkpoint. ``saved(samples)`` is called when the run can
+    be continued from this copy.
+    """
 
     def __init__(self, directory: Path, incoming: Path, saved: Callable[[int], None]) -> None:
         self._directory, self._incoming, self._saved = directory, incoming, saved
-        self._offsets = dict[Path, int]()  # where the next piece of each file begins
-        self._left_bytes = 0  # of the announced checkpoint
-        self._is_dropped = False  # True if that checkpoint cannot be written
+        self._offsets = dict[Path, int]()  # file -> the byte offset at which its next chunk must begin
+        self._left_bytes = 0  # bytes of the announced checkpoint that have not arrived yet
+        self._is_dropped = False  # True if the arriving checkpoint cannot be written, and is discarded
         self._has_begun = self._has_complained = False
 
     def __call__(self, event: Event) -> None:
@@ -222,7 +232,10 @@ class CopyReceiver:
                     event.link.send(Trouble(str(error).partition("\n")[0][:2000]), timeout_s=0)
 
     def take(self, message: object) -> None:
-        """Raises InvalidMessage for a wrong name or size, OSError or PacelineError if the copy cannot be written."""
+        """Handles one message of the sender.
+
+        Raises InvalidMessage for a wrong name or size, OSError or PacelineError if the copy cannot be written.
+        """
         match message:
             case CopiedBytes(is_of_checkpoint=True):
                 self._take_of_checkpoint(message)
@@ -251,7 +264,8 @@ class CopyReceiver:
         if not self._has_begun:
             self._has_begun = True
             (self._directory / "logs").mkdir(exist_ok=True)
-            (self._directory / "summary.json").unlink(missing_ok=True)  # of a coordinator that has yielded
+            # a coordinator that has stepped down here may have left a summary
+            (self._directory / "summary.json").unlink(missing_ok=True)
         if is_whole:
             replace_file(path, [piece.data])
         else:
@@ -274,7 +288,7 @@ class CopyReceiver:
 
 
 def _write(path: Path, piece: CopiedBytes) -> None:
-    """Writes in place, so that machines that share a folder can write the same file."""
+    """Writes a chunk into the file in place, so that machines that share a folder can write the same file."""
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o666), "wb") as file:
         file.seek(piece.offset)
         file.write(piece.data)

@@ -33,12 +33,12 @@ T = TypeVar("T")
 
 PIECE_BYTES = 4 * 2**20
 _ANSWER_S = 120.0
-_SLOWEST_DISK = 10e6  # bytes a second; the receiver may need this long to write and check what it has got
+_SLOWEST_DISK = 10e6  # bytes per second; the assumed disk speed of the receiver, for computing time limits
 _PATIENCE = LinkLimits(heartbeat_s=2.0, silence_s=30.0, give_up_s=5.0)
 
 
 class WhichRuns(msgspec.Struct, frozen=True, tag="which"):
-    """Coordinator to node: which run do you have? Answer: Has."""
+    """The coordinator asks a node for its newest saved run of the script. The node answers with ``Has``."""
 
 
 class Has(msgspec.Struct, frozen=True, tag="has"):
@@ -46,13 +46,15 @@ class Has(msgspec.Struct, frozen=True, tag="has"):
 
 
 class FetchRun(msgspec.Struct, frozen=True, tag="fetch"):
-    """Coordinator to node: send this checkpoint of the run that you have named."""
+    """The coordinator asks a node to send this checkpoint of the run that the node has reported."""
 
     checkpoint: CheckpointName
 
 
 class ProbeFolder(msgspec.Struct, frozen=True, tag="probe"):
-    """Coordinator to node: has the run ``name`` in your folder the file ``marker`` that I have made? Answer: Sees."""
+    """The coordinator tests whether a node shares its folder: the node looks for the file ``marker`` in the directory
+    of run ``name``, and answers with ``Sees``.
+    """
 
     name: RunName
     marker: Annotated[str, msgspec.Meta(pattern=r"\A\.shared-[0-9a-f]{16}\Z")]
@@ -63,11 +65,11 @@ class Sees(msgspec.Struct, frozen=True, tag="sees"):
 
 
 class Next(msgspec.Struct, frozen=True, tag="next"):
-    """Asks for the next FilePiece, or for Sent after the last one."""
+    """Asks the sender for the next chunk of a file or, after the last chunk, for the end-of-transfer message."""
 
 
 class FilePiece(msgspec.Struct, frozen=True, tag="piece"):
-    """Its payload is the next bytes of a file."""
+    """A message whose payload is the next chunk of a file."""
 
 
 class Sent(msgspec.Struct, frozen=True, tag="sent"):
@@ -108,13 +110,13 @@ class RunLink:
         return message
 
     def next(self, kinds: Any, timeout_s: float | None) -> Received:
-        """Like ``receive``, for a union of kinds. Without ``timeout_s``, waits for as long as the peer lives."""
+        """Returns the next event, whose message must have one of these types. ``timeout_s``: None for no limit."""
         try:
             event = self.inbox.get(timeout=timeout_s)
         except Empty:
             raise self.lost(f"no answer within {timeout_s:.0f} s") from None
         if isinstance(event, LinkClosed):
-            self.inbox.put(event)  # for the next call
+            self.inbox.put(event)  # puts the event back, so that later calls raise too
             raise self.lost(event.reason)
         if isinstance(event.message, Refusal):
             raise event.message.failure.as_error()
@@ -144,7 +146,7 @@ def link_settings(rank: int, job: str, key: JobKey | None, connected: Callable[[
             links[event.link] = RunLink(event.link)
             connected(links[event.link])
         elif isinstance(event, Disconnected):
-            event.link.end(event.reason)  # nobody waits for a dead node; a live one opens a new link
+            event.link.end(event.reason)  # does not wait for a reconnect: a node that is alive opens a new link
         elif isinstance(event, Received):
             if links[event.link].inbox.qsize() > 1:
                 raise InvalidMessage(f"{event.link.peer} sends without waiting for answers")

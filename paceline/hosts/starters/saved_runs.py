@@ -22,7 +22,7 @@ from paceline.events import Summary
 from paceline.protocol.messages import Number
 
 ID = "id"
-MINUTE = len("20260131-0900")  # a run's name begins with so many characters of time
+MINUTE = len("20260131-0900")  # the length of the timestamp with which a run's name begins
 _MOST_CHECKPOINTS = 16
 
 RunName = Annotated[str, msgspec.Meta(pattern=r"\A[^./\x00-\x1f\x7f][^/\x00-\x1f\x7f]*\Z", max_length=255)]
@@ -30,18 +30,19 @@ CheckpointName = Annotated[str, msgspec.Meta(pattern=r"\Astep-[0-9]{8,18}(-[0-9]
 
 
 class SavedRun(msgspec.Struct, frozen=True):
-    """What one node has of a run."""
+    """Describes a run that is saved on one node: its identity and its checkpoints."""
 
     id: RunName
     name: RunName
     begun_ns: Number  # when the run was started or last resumed
-    done_steps: Number | None  # None unless the run is done
-    checkpoints: Annotated[list[CheckpointName], msgspec.Meta(max_length=_MOST_CHECKPOINTS)]  # the oldest first
+    done_steps: Number | None  # the run's total number of steps if it is done, else None
+    # names of the checkpoints, oldest first
+    checkpoints: Annotated[list[CheckpointName], msgspec.Meta(max_length=_MOST_CHECKPOINTS)]
 
 
 @dataclass(frozen=True)
 class Source:
-    """A checkpoint from which a run may continue. ``checkpoint``: None if the run is done. ``rank``: of its node."""
+    """A checkpoint from which a run may continue, on the node of ``rank``. ``checkpoint``: None if the run is done."""
 
     rank: int
     run: SavedRun
@@ -61,10 +62,10 @@ def newest_run(folder: Path, script: Path) -> SavedRun | None:
 
 
 def sources(runs: Mapping[int, SavedRun]) -> list[Source]:
-    """Returns the checkpoints of the newest of these runs, in the order in which to try them. ``runs``: by rank.
+    """Returns the checkpoints of the newest run, in the order in which to try them. ``runs``: each rank's saved run.
 
-    Within a run, steps decide and not clocks. Of equal checkpoints the one of the lowest rank is first, so rank 0
-    fetches nothing from a shared folder.
+    Higher steps come first; clocks are not compared. For equal steps the lowest rank is first, so rank 0 fetches
+    nothing from a shared folder.
     """
     newest = max(runs.values(), key=_age, default=None)
     found: list[Source] = []

@@ -1,4 +1,4 @@
-"""Begins a run of ``paceline run --hosts``: checks the machines, and starts a hand on each, over SSH.
+"""Starts ``paceline run --hosts``: checks the machines, and starts an agent process ("hand") on each over SSH.
 
 launcher, proxies --report: "1 waits"--> hands.py --> the machines' hands (hand.py) --> the worker (ray_process.py)
    ^                                                                                        |
@@ -36,7 +36,7 @@ from paceline.network.job_key import KEY_BYTES
 from paceline.network.listener import hold, listening
 from paceline.network.own_address import Advertised, own_address
 
-_HAND_S = 10.0  # time limit for this machine's hand to tell the others that the run has ended
+_HAND_S = 10.0  # time limit for this machine's agent to tell the other machines that the run has ended
 
 
 class SshHosts:
@@ -47,9 +47,10 @@ class SshHosts:
         self._job, self._resume, self._files, self._data = job, resume, files, data
         self._hosts = ssh_hosts.host_of_each(job.hosts or "")
         self._here = ssh_hosts.names_of_this_machine()
-        if job.begin_with is not None and self._hosts[0] not in self._here:  # worker 0 reads the first weights
+        # a remote worker 0 needs the file with the initial weights
+        if job.begin_with is not None and self._hosts[0] not in self._here:
             self._data = [*data, os.path.abspath(job.begin_with)]
-        self._names = list[str]()  # of the machines, this one first
+        self._names = list[str]()  # the names of the run's machines, this one first
         self._opened = ExitStack()
 
     def open(self, say: Callable[[str], None]) -> None:
@@ -85,10 +86,10 @@ class SshHosts:
             warn_insecure()
 
     def run(self, job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
-        """Raises Yielded if another machine has taken over the run."""
+        """Runs the job until it ends. Raises Yielded if another machine has taken over the run."""
         order = self._order(job, program, argv)
         mine, its = socket.socketpair()
-        self._for_hands.close()  # the hand listens there
+        self._for_hands.close()  # releases the reserved port, at which this machine's agent will listen
         with its:
             own = start_process(hand.MODULE, order, its.fileno(), pass_fds=(its.fileno(),), start_new_session=True)
         wait_s = _HAND_S
@@ -104,7 +105,7 @@ class SshHosts:
                 own.wait(wait_s)
 
     def _order(self, job: Job, program: Script, argv: Sequence[str]) -> Order:
-        if job.begin_with is not None:  # relative paths also hold in a host's copy of this folder
+        if job.begin_with is not None:  # a relative path is also valid in a host's copy of the working directory
             job = replace(job, begin_with=os.path.relpath(job.begin_with))
         directory = new_directory(job) if self._resume is None else self._resume.path.parent.parent
         self._names = ["localhost", *(host for host in dict.fromkeys(self._hosts) if host not in self._here)]
@@ -136,7 +137,7 @@ class SshHosts:
         )
 
     def _reach(self, order: Order) -> subprocess.Popen[bytes]:
-        """Starts the hand of another machine."""
+        """Starts the agent process of another machine over SSH."""
         host = self._names[order.me]
         place = self._places[host]
         over = (*SSH, host, ssh_hosts.first_words(place.path(os.getcwd())))

@@ -15,18 +15,19 @@ from paceline.errors import ConfigError, HostError, PacelineError, UsageError, W
 from paceline.network.own_address import of_this_machine
 from paceline.paces import MAX_WORKERS
 
-# BatchMode: never asks for a password. A connection that the user's other sessions share would outlive a killed ssh.
+# BatchMode: ssh never asks for a password. No connection sharing: a shared connection would outlive a killed ssh.
 SSH = (
     *("ssh", "-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10", "-o", "ServerAliveInterval=15"),
     *("-o", "ControlMaster=no", "-o", "ControlPath=none", "-o", "ClearAllForwardings=yes", "--"),
 )
 _HOST = re.compile(r"((?:[\w.-]+@)?(?:\w[\w.-]*|\[[\da-fA-F:]+(?:%\w+)?\]))(?::(\d+))?")
-_UNLIKE_IN_QUOTES = re.compile(r"([!'\\])")  # csh replaces "!" even there, and fish some backslashes
-SYSTEM = ("/usr", "/usr/local")  # where Python is among other programs
+# characters that quotes do not protect in every shell: csh expands "!", fish some backslashes
+_UNLIKE_IN_QUOTES = re.compile(r"([!'\\])")
+SYSTEM = ("/usr", "/usr/local")  # prefixes of a system Python, whose folders also hold other programs
 _NOT_FOUND = (126, 127)  # exit codes of a shell that cannot start a program
 FAILED = 255  # exit code of ssh for its own errors
 
-# What ssh prints -> what it means, and the command that mends it. The first line that fits counts.
+# Text in ssh's error output -> (its meaning, the command that fixes it). The first match is used.
 _REFUSALS = {
     "IDENTIFICATION HAS CHANGED": ("its host key has changed: it was installed anew, or another machine answers",
                                    "if you know why: ssh-keygen -R {name}; ssh {host}"),
@@ -38,16 +39,16 @@ _REFUSALS = {
 
 
 class HostReport(msgspec.Struct, frozen=True):
-    """What a host has for a run. ``host_report.py`` fills it in."""
+    """A host's versions, files and connectivity, as ``host_report.py`` reports them."""
 
-    address: str  # of the machine that asks, as seen from this host
-    own: str = ""  # this host's address, as seen from the machine that asks
+    address: str  # the address of the machine of ``paceline run``, as seen from this host
+    own: str = ""  # this host's address, as seen from the machine of ``paceline run``
     files: dict[str, str] = {}  # the script and its modules, with their hashes; "" if a file does not exist
-    missing: list[str] = []  # other paths that do not exist
-    is_reached: bool = False  # True if this host can connect to the machine that asks
-    torch: str = ""  # version; "" if it is not installed
+    missing: list[str] = []  # the data paths and working directory, if they do not exist on this host
+    is_reached: bool = False  # True if this host can connect to the machine of ``paceline run``
+    torch: str = ""  # the version of torch; "" if it is not installed
     paceline: str = ""
-    host: str = ""  # see ``this_host``
+    host: str = ""  # the host ID that ``this_host()`` returns on this host
     cores: int = 1
 
 
@@ -55,7 +56,8 @@ def host_of_each(text: str) -> list[str]:
     """Returns the host of each worker: ``"localhost,node7:2"`` -> localhost, node7, node7. Raises UsageError."""
     hosts: list[str] = []
     for one in filter(None, (part.strip() for part in text.split(","))):
-        given = f"[{one}]" if re.fullmatch(r"[\da-fA-F]*:[\da-fA-F:]*:[\da-fA-F]*", one) else one  # IPv6
+        # puts a bare IPv6 address in brackets
+        given = f"[{one}]" if re.fullmatch(r"[\da-fA-F]*:[\da-fA-F:]*:[\da-fA-F]*", one) else one
         found = _HOST.fullmatch(given)
         count = int(found[2] or 1) if found else 0
         if found is None or not 1 <= count <= MAX_WORKERS:
@@ -72,13 +74,13 @@ def host_of_each(text: str) -> list[str]:
 
 
 def names_of_this_machine() -> set[str]:
-    """Returns the hosts on which workers start without SSH."""
+    """Returns the names and addresses of this machine; workers on these hosts start without SSH."""
     own = {address for one in of_this_machine() for address in one.addresses}
     return own | {"localhost", socket.gethostname()}
 
 
 def threads_each(asked: int | None, cores: int, workers: int) -> int:
-    """Returns the number of threads for each of a host's workers. ``asked``: by the user; None or 0: no number."""
+    """Returns the number of threads for each of a host's workers: ``asked`` if given, else an equal share of cores."""
     return asked or max(1, cores // workers)
 
 
@@ -88,7 +90,7 @@ def in_any_shell(*words: str) -> str:
 
 
 def _quoted(word: str) -> str:
-    parts = _UNLIKE_IN_QUOTES.split(word)  # every second one is such a character
+    parts = _UNLIKE_IN_QUOTES.split(word)  # the parts at odd indices are the characters that need a backslash
     escaped = [f"\\{part}" if place % 2 else part and shlex.quote(part) for place, part in enumerate(parts)]
     return "".join(escaped) or "''"
 
@@ -134,7 +136,7 @@ def never_connected(rank: int, host: str, said: str) -> PacelineError:
 
 
 def has_packages(here: HostReport, there: HostReport) -> bool:
-    """True if a host has the same versions as this machine. Torch 2.9.1+cpu computes as 2.9.1+cu128."""
+    """True if a host has this machine's versions of paceline and torch. Build suffixes such as +cpu are ignored."""
     own, its = ([one.paceline, one.torch.partition("+")[0]] for one in (here, there))
     return own == its
 
@@ -154,8 +156,7 @@ def unreachable(host: str, there: HostReport, port: int) -> HostError:
 
 
 def check_machine(host: str, processor: str, libc: str, needed_libc: str) -> None:
-    """Raises ConfigError if a host cannot run this machine's Python. ``needed_libc``: the oldest version that is
-    enough."""
+    """Raises ConfigError if a host cannot run this machine's Python, which needs glibc ``needed_libc`` or newer."""
     own = platform.machine()
     what, why = "", "Python and its packages are copied from this machine"
     if processor != own:
@@ -185,5 +186,5 @@ def refusal_to_copy(host: str, code: int, said: str) -> PacelineError:
 
 
 def first_words(folder: str) -> str:
-    """Returns the shell command that comes before a hand's own: it changes to ``folder``."""
+    """Returns the prefix of a remote shell command that runs the rest of the command in ``folder``."""
     return f"cd {in_any_shell(folder)} && exec"

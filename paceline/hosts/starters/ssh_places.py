@@ -23,17 +23,20 @@ from paceline.hosts.starters.ssh_hosts import SSH, HostReport
 
 _REPORTS_S = 60.0  # time limit for a host's report
 _AGAIN_S = 2.0  # pause before a host is tried again
-_CROWDED_S = 20.0  # how long an SSH server may turn this machine away
-# BatchMode does not hold for jump hosts. This has ssh ask a program, which refuses, and not the user.
+_CROWDED_S = 20.0  # how long to retry if an SSH server refuses because too many clients are logging in
+# BatchMode does not apply to jump hosts. These variables make their password prompts fail instead of waiting.
 _UNASKED = {"SSH_ASKPASS": "false", "SSH_ASKPASS_REQUIRE": "force"}
 
 
 @dataclass(frozen=True)
 class HostPlace:
-    """Where the workers of a host run. ``copied``: the copy that has the script; None if it is at the same path."""
+    """The Python and the paths that a host's workers use.
+
+    ``copied``: the host's copy of this machine's files; None if the host has the script at the same path.
+    """
 
     report: HostReport
-    python: Sequence[str] = (sys.executable,)  # the command that starts it
+    python: Sequence[str] = (sys.executable,)  # the command that starts Python on the host
     copied: Copied | None = None
 
     def path(self, path: str) -> str:
@@ -48,8 +51,11 @@ class HostPlace:
 
 @dataclass(frozen=True)
 class Needs:
-    """``files``: the script and its modules. ``data``: other files and folders that the script may read. ``address``
-    and ``port``: where hosts can try to connect to this machine; see ``host_report.py``."""
+    """What each host is checked for.
+
+    ``files``: the script and its modules. ``data``: other files and folders that the script may read. ``address``,
+    ``port``: where the host must be able to connect to this machine.
+    """
 
     files: Sequence[str]
     data: Sequence[str]
@@ -69,7 +75,8 @@ def find_places(
     folder, places, warnings = os.getcwd(), dict[str, HostPlace](), list[str]()
     with ThreadPoolExecutor(max(len(hosts), 1)) as threads, CopyProgress(say) as progress:
         reports = dict(zip(hosts, threads.map(lambda host: ask(host, [sys.executable], needs), hosts), strict=True))
-        lacking = dict[bool, list[str]]({True: [], False: []})  # True: without Python and packages as here
+        # hosts that need a copy; under True those that also need Python and packages, under False only the script
+        lacking = dict[bool, list[str]]({True: [], False: []})
         for host, there in reports.items():
             if there is None or not ssh_hosts.has_packages(here, there):
                 lacking[True].append(host)
@@ -104,7 +111,7 @@ def find_places(
 
 
 def _told_absent(host: str, paths: Sequence[str], root: str = "/") -> str:
-    """Returns a warning of data that a host lacks. ``root``: the folder there into which it belongs."""
+    """Returns a warning that a host lacks these data paths. ``root``: the folder on the host to copy them into."""
     why = f"files and folders of more than {DATA_BYTES / 1e6:.0f} MB are not copied" if root != "/" else ""
     return warning(f"{host} has no {', '.join(paths)}", why=why, fix=ssh_hosts.copy_command(host, *paths, root=root))
 

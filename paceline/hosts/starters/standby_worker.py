@@ -1,7 +1,7 @@
-"""Gets a checkpoint of the run's last step from the standby's worker (``hosts/last_step.py``) in a takeover.
+"""Gets a checkpoint of the last step from a worker (``hosts/last_step.py``) when its machine takes over the run.
 
-The hand asks the worker before it ends the other workers. The new coordinator reads the answer, so that the worker
-writes while the coordinator imports torch.
+The machine's agent process sends the request before it ends the other workers. The new coordinator reads the answer, so
+that the worker writes while the coordinator imports torch.
 """
 
 from __future__ import annotations
@@ -19,16 +19,19 @@ from paceline.errors import PacelineError
 from paceline.hosts.starters.ray_actors import ActorTask
 from paceline.hosts.starters.worker_processes import Processes, start_worker
 
-_FOLDER = "last-step"  # in the hand's folder
+_FOLDER = "last-step"  # the subfolder of the agent's folder in which the worker writes the checkpoint
 _WRITE_S = 300.0  # time limit for the worker's answer
 
 
 class StandbyWorker:
-    """The hand's side. ``folder``: the hand's own."""
+    """Starts the worker that can save the last step in a takeover, and requests that checkpoint.
+
+    ``folder``: the folder of this machine's agent process.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder / _FOLDER
-        self._worker: tuple[int, socket.socket] | None = None  # its rank, and the socket to its newest process
+        self._worker: tuple[int, socket.socket] | None = None  # the worker's rank, and the socket to its newest process
 
     def start(self, task: ActorTask) -> subprocess.Popen[bytes]:
         if self._worker is not None:
@@ -39,8 +42,11 @@ class StandbyWorker:
             return start_worker(task, its.fileno())
 
     def ask(self, workers: Processes) -> socket.socket:
-        """Makes the worker write the checkpoint and exit. Returns the socket for ``add_last_step``, which the caller
-        closes. If there is no such worker, the socket's other end is closed."""
+        """Makes the worker write the checkpoint and exit.
+
+        Returns the socket on which the answer arrives; the caller closes it. If there is no such worker, the socket's
+        other end is closed.
+        """
         worker, self._worker = self._worker, None
         if worker is None:
             mine, its = socket.socketpair()
@@ -56,8 +62,11 @@ class StandbyWorker:
 
 
 def add_last_step(worker: socket.socket, folder: Path, checkpoints: Checkpoints) -> str | None:
-    """Waits for the worker's checkpoint, and adds it to the run's. Returns None if that has worked. Else returns why
-    not, or "" if no worker has answered. ``folder``: the hand's own."""
+    """Waits for the worker's checkpoint of the last step, and adds it to ``checkpoints``.
+
+    Returns None on success; else the reason, or "" if no worker has answered. ``folder``: the folder of this machine's
+    agent process.
+    """
     written = folder / _FOLDER
     try:
         worker.settimeout(_WRITE_S)

@@ -78,7 +78,7 @@ def join(options: Mapping[str, Any]) -> RankRole:
             return _connect_to(coordinator, rank, before, store, given)
         except HostError:
             if has_started or coordinator.lives:
-                raise  # if the coordinator has just ended, the loop waits for the next one instead
+                raise  # re-raises unless an earlier coordinator has just ended; then the loop waits for the next one
 
 
 def _connect_to(
@@ -155,7 +155,8 @@ def _store(run: str, patience_s: float = rendezvous.COME_S) -> Any:
 
     where, world = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}", os.environ["WORLD_SIZE"]
     found: Future[Any] = Future()
-    threading.Thread(target=_connect, args=(found, patience_s), daemon=True).start()  # since torch would block Ctrl-C
+    # connects in a thread, since torch's blocking call would ignore Ctrl-C
+    threading.Thread(target=_connect, args=(found, patience_s), daemon=True).start()
     try:
         try:
             store = found.result(rendezvous.TELL_S)

@@ -43,7 +43,7 @@ _SAYS_WHY = "the output of rank 0 has the reason"
 _KILLED = 1  # the exit code if the coordinator has not recorded one
 _MODULE = "paceline.cli.coordinator_process"
 STARTED = "started"  # the coordinator prints this word, then the path of the run's directory
-COPIES = "copies"  # on several hosts, the coordinator first prints this word, then a CopiesAddress
+COPIES = "copies"  # on several hosts, the coordinator first prints this word, then its address for checkpoint copies
 FETCHING = "fetching"  # the coordinator prints this word while a checkpoint arrives from another host
 
 
@@ -76,7 +76,7 @@ class TorchrunCoordinator(msgspec.Struct, frozen=True, kw_only=True):
     parts: int = 1
     node: str = ""  # identifies the coordinator's host, see ``this_host``
     pid: int = 0
-    # Rank 0 adds the following fields.
+    # Rank 0 adds the following fields before it publishes the coordinator's address.
     number: int = 1  # 1 for the first coordinator that these ranks have started, then 2, and so on
     key_file: str = ""  # the file with the job key, if the run is on one host and has created a key
     failure: messages.Failed | None = None  # the error if the coordinator could not start
@@ -186,7 +186,8 @@ class TorchrunRank:
                 why="torchrun sets RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT; here only some of them are set",
                 fix="torchrun --nproc-per-node 4 SCRIPT; or: paceline run --workers 4 SCRIPT",
             )
-        by_torchrun = "TORCHELASTIC_RESTART_COUNT" in environment  # without torchrun, users can restart ranks
+        # without torchrun, assume that the user may restart ranks
+        by_torchrun = "TORCHELASTIC_RESTART_COUNT" in environment
         return TorchrunRank(
             int(environment["RANK"]),
             int(environment["WORLD_SIZE"]),
@@ -197,7 +198,7 @@ class TorchrunRank:
         )
 
 
-# --- rank 0 publishes ---
+# --- rank 0 publishes the coordinator's address or failure ---
 
 
 def publish(store: Any, coordinator: TorchrunCoordinator) -> None:
@@ -240,7 +241,10 @@ def _copies(coordinator: int) -> str:
 
 
 def count(store: Any, coordinator: int, rank: int) -> int:
-    """Returns how many earlier processes of this rank have found this coordinator. Call this once per process."""
+    """Registers this process with a coordinator, and returns how many processes of this rank came before.
+
+    Call this once per process.
+    """
     return int(store.add(_came(coordinator, rank), 1)) - 1
 
 
@@ -252,13 +256,15 @@ def await_coordinator(
     *,
     take_part: Callable[[CopiesAddress], None] = lambda address: None,
 ) -> tuple[TorchrunCoordinator, int]:
-    """Waits until a coordinator runs. Returns the coordinator, and how many earlier processes of this rank have found
-    it. Called by all ranks but 0. Raises HostError, or the error that rank 0 has published.
+    """Waits until a coordinator runs. Called by all ranks but 0.
+
+    Returns the coordinator, and how many earlier processes of this rank have found it. Raises HostError, or the error
+    that rank 0 has published.
 
     If the published coordinator has ended, or this rank has read its failure before, rank 0 is about to start the next
     coordinator. torchrun's restart count does not show this, since each host counts for itself.
 
-    ``take_part`` is called once for the coordinator, with the address for copies of the run. The time in which the
+    ``take_part`` is called once per coordinator, with its address for checkpoint copies. The time in which the
     coordinator fetches a checkpoint does not count against ``patience_s``.
     """
     answered = before = 0  # ``answered``: number of the coordinator for which this rank has reported

@@ -24,8 +24,8 @@ from paceline.hosts.starters.torchrun_node import CopiesAddress
 from paceline.network.job_key import JobKey
 from paceline.network.listener import Listener
 
-NETWORK_SHARE = 0.05  # of the time; the last copy of a run does not wait for it
-CONNECT_S = 15.0  # the other nodes already wait for the address, so they connect at once
+NETWORK_SHARE = 0.05  # the fraction of the time spent on copying checkpoints; the run's last copy ignores this limit
+CONNECT_S = 15.0  # time limit for the other nodes to connect; they are already waiting for the address
 _METRICS_S = 0.5  # workers report a step's metrics up to 0.2 s late, so a copy waits this long after its checkpoint
 _AGAIN_S = 10.0  # the shortest pause after a copy has failed
 _MARKER = ".shared-"
@@ -70,8 +70,9 @@ class OtherNodes:
 def fetch_newest(nodes: OtherNodes, place: Place, progress: Callable[[], None]) -> Path | SavedRun | None:
     """Finds the newest intact checkpoint of the script's newest run among all nodes, and fetches it with its run.
 
-    Returns the run's directory here; the run if another node knows that it is done; None if no other node has anything
-    newer than this one. Calls ``progress`` while data arrives. Raises HostError, ConfigError, UsageError.
+    Returns the directory of the fetched run. If another node has the run as done, returns that run's description.
+    Returns None if no other node has anything newer. Calls ``progress`` while data arrives. Raises HostError,
+    ConfigError, UsageError.
     """
     if missing := nodes.await_all(CONNECT_S):
         what = f"{missing} of the other nodes did not say within {CONNECT_S:g} s which checkpoints they have"
@@ -121,11 +122,12 @@ class Copier:
     def __init__(self, nodes: OtherNodes, directory: Path, say: Callable[[str], None], *, is_new: bool) -> None:
         self._nodes, self._directory, self._say = nodes, directory.resolve(), say
         self._marker = self._directory / f"{_MARKER}{secrets.token_hex(8)}"
-        self._copied: tuple[RunLink, str | None] | None = None  # to where which checkpoint was copied last
+        # the last copy: the link to the receiving node, and the checkpoint's name
+        self._copied: tuple[RunLink, str | None] | None = None
         self._has_saved = not is_new  # True once the run has had a checkpoint
         self._has_warned = self._is_shared = False
         self._ending = threading.Event()
-        with suppress(OSError):  # a full disk, on which no checkpoint is written either
+        with suppress(OSError):  # ignores a full disk, on which no checkpoint can be written either
             for left in self._directory.glob(f"{_MARKER}*"):
                 left.unlink()
             self._marker.touch()
@@ -135,7 +137,7 @@ class Copier:
         self._thread.start()
 
     def close(self) -> None:
-        """Copies the last checkpoint, or that the run is done, and waits for that. Ctrl-C ends the wait."""
+        """Sends another node the last checkpoint, or the finished run, and waits for that. Ctrl-C ends the wait."""
         self._ending.set()
         with suppress(KeyboardInterrupt):
             self._thread.join()
@@ -143,7 +145,8 @@ class Copier:
             self._marker.unlink()
 
     def _run(self) -> None:
-        with suppress(PacelineError):  # asks early, so that nodes with a shared folder do not wait for a last copy
+        # checks early for a shared folder, so that the other nodes need not wait for a last copy
+        with suppress(PacelineError):
             self._is_shared = any(map(self._shares_folder, self._nodes.connected()[:1]))
         pause_s, is_last = 0.0, False
         while not (self._is_shared or is_last):
@@ -167,7 +170,7 @@ class Copier:
         self._nodes.close()
 
     def _checkpoints(self) -> list[str]:
-        with suppress(HostError):  # the launcher reports it when it saves one
+        with suppress(HostError):  # ignored here: the launcher reports the error when it saves a checkpoint
             return [path.name for path in Checkpoints(self._directory).paths()]
         return []
 
@@ -179,11 +182,12 @@ class Copier:
         link = next(iter(self._nodes.connected()), None)
         if link is None:
             if is_done or (self._copied is not None and self._copied[1] == newest):
-                return  # no training is at risk
+                return  # no progress can be lost: the run is done, or this checkpoint was copied before
             raise HostError("no other node is connected", fix=self._nodes.fix)
         if (link, newest) == self._copied and not is_done:
             return
-        self._is_shared = self._shares_folder(link)  # asks again: a file server may show a new folder late
+        # checks again for a shared folder: a file server may show a new folder late
+        self._is_shared = self._shares_folder(link)
         if self._is_shared:
             return
         run_transfer.send_run(link, self._directory, newest)

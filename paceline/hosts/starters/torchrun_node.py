@@ -29,13 +29,16 @@ from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
 from paceline.run_lock import is_locked, still_running
 
-_SPARE = 0.5  # share of the free disk space that a copy leaves free, as an automatic checkpoint does
+_SPARE = 0.5  # the fraction of the free disk space that a copy must leave free, as for automatic checkpoints
 _LAST_COPY_S = 60.0  # how long a process whose script has ended waits for the last copy to begin
 _LOOK_S = 0.5
 
 
 class CopiesAddress(msgspec.Struct, frozen=True):
-    """Where the coordinator listens for the other nodes. ``ranks``: the first rank of each, which must connect."""
+    """Where the coordinator listens for checkpoint copies.
+
+    ``ranks``: the lowest rank of each other node; they connect.
+    """
 
     job: str
     host: str
@@ -50,7 +53,7 @@ class Node:
         self._address, self._place, self._pid = address, place, os.getpid()
         self._connected = SimpleQueue[RunLink]()
         self._settings = run_transfer.link_settings(rank, address.job, key, self._connected.put)
-        self._named: SavedRun | None = None  # the run of which the coordinator was told
+        self._named: SavedRun | None = None  # the saved run that this node has reported to the coordinator
         self._link: RunLink | None = None
         self._is_busy = self._is_leaving = False
         self._thread = threading.Thread(target=self._serve, name="paceline-copies", daemon=True)
@@ -73,7 +76,7 @@ class Node:
             try:
                 connect(self._settings, (self._address.host, self._address.port))
             except (HostError, RuntimeError):  # RuntimeError: Python exits, and starts no more threads
-                return  # a coordinator that lives warns of the missing node
+                return  # gives up silently: if the coordinator is alive, it warns that this node is missing
             link = self._link = self._connected.get()
             try:
                 while True:
@@ -127,6 +130,6 @@ def run_folder(options: Mapping[str, Any], environment: Mapping[str, str]) -> Pa
     """Returns the folder in which this node would have its runs if it had rank 0."""
     chosen = options.get("run_dir") or environment.get("PACELINE_RUN_DIR")
     if not chosen and (config := environment.get("PACELINE_CONFIG")):
-        with suppress(PacelineError):  # only rank 0 needs the file
+        with suppress(PacelineError):  # ignores an unreadable config file, which only rank 0 needs
             chosen = config_file.load(Path(config)).get("run_dir")
     return Path(str(chosen or "runs"))

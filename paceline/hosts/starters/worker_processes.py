@@ -15,7 +15,7 @@ _TAIL = 2000  # how many characters of a process's last output an error message 
 
 
 class Processes:
-    """The newest process of each rank. ``tell`` is called, in another thread, when one has ended by itself."""
+    """Tracks the newest process of each rank. ``tell`` is called, in another thread, when one has ended by itself."""
 
     def __init__(self, tell: Callable[[Over], None]) -> None:
         self._tell, self._running = tell, dict[int, subprocess.Popen[bytes]]()
@@ -35,7 +35,7 @@ class Processes:
                 process.wait()
 
     def release(self, rank: int) -> None:
-        """Forgets a process, which will end by itself."""
+        """Stops tracking the process of a rank without killing it; the process will end by itself."""
         self._running.pop(rank, None)
 
     def _follow(self, rank: int, attempt: int, process: subprocess.Popen[bytes]) -> None:
@@ -51,8 +51,10 @@ class Processes:
 
 
 def start_worker(task: ActorTask, *descriptors: int) -> subprocess.Popen[bytes]:
-    """Starts a worker on this machine. The worker ends with the thread that calls this. ``descriptors``: of the
-    socket to the standby's worker, if this is that worker."""
+    """Starts a worker on this machine. The worker ends with the thread that calls this.
+
+    ``descriptors``: for the worker that saves the last step in a takeover, its socket to this machine's agent.
+    """
     return start_process(
         "paceline.hosts.starters.ray_process",
         task,

@@ -1,4 +1,5 @@
-"""A stage on any host: a process that torchrun or Ray has started, and that computes some layers of a worker's model.
+"""A pipeline stage on any host: a process that torchrun or Ray has started, and that computes some layers of a worker's
+model.
 
 The stage runs the same script as the worker, up to the first batch. Then the stage computes its own layers, and trains
 their parameters with the script's optimizer.
@@ -32,8 +33,8 @@ _data: Any = torch.Tensor.data
 
 
 def serve(number: int, model: nn.Module, steppers: Sequence[optim.Optimizer], lines: StageLines) -> None:
-    """Computes the layers of stage ``number`` until the worker ends. The worker's first message tells which layers
-    these are. ``steppers``: the script's optimizers, in the order in which the script wrapped them."""
+    """Computes the layers of stage ``number`` until the worker ends. The worker's first message assigns the layers.
+    ``steppers``: the script's optimizers, in the order in which the script wrapped them."""
     try:
         note, _ = lines.before.receive()
         stage = RemoteStage(number, model, msgpack.decode(note.told, type=stage_commands.StagePlan), steppers, lines)
@@ -47,7 +48,7 @@ def serve(number: int, model: nn.Module, steppers: Sequence[optim.Optimizer], li
 
 
 class RemoteStage(Stage):
-    """A stage that has memory only for its own layers."""
+    """A pipeline stage that was started as a separate process, and allocates memory only for its own layers."""
 
     def __init__(
         self,
@@ -152,7 +153,8 @@ class RemoteStage(Stage):
         return [gradient if has_one else None for gradient, has_one in pairs]
 
     def _answer(self, asked: Norm | stage_commands.StageStep, gradients: list[Tensor | None]) -> float:
-        """Returns this stage's part of the gradients' norm, or does an optimizer step with these gradients."""
+        """Handles a request with the workers' averaged ``gradients``. For a norm request, returns this stage's
+        contribution to the norm. For a step request, does the optimizer step and returns 0."""
         if isinstance(asked, Norm):
             order = asked.order
             norms = [float(torch.linalg.vector_norm(g, order, dtype=torch.float64)) for g in gradients if g is not None]

@@ -1,6 +1,6 @@
-"""A worker's connection to its stages, the processes on other hosts that compute layers of the worker's model.
+"""A worker's connection to its pipeline stages, the processes on other hosts that compute layers of the worker's model.
 
-The worker frees the memory of these layers. Their parameters stay in the model as ``RemoteParameter``.
+The worker frees the memory of these layers. Their parameters stay in the model as proxy tensors.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ Lines = tuple[Any, Any]  # connections to the first stage and from the last stag
 
 
 class RemoteStages:
-    """The stages of one worker. Use a ``with`` block to send a batch through all stages."""
+    """Handle to one worker's pipeline stages on other hosts. Use it in a ``with`` block to send a batch through
+    them."""
 
     def __init__(self, model: nn.Module, layers: Sequence[Layer], bounds: Sequence[int], lines: Lines) -> None:
         self._lines = lines
@@ -43,8 +44,9 @@ class RemoteStages:
                 make_remote(tensor, home)
 
     def stages_for_batch(self, *, anew: bool = False) -> tuple[RemoteStages, str]:
-        """Returns the stages for the next batch, which are always these. Also returns the name of a value that the
-        script has changed since they started, or "". They still have the old value."""
+        """Returns ``self``, because stages on other hosts are never restarted. Also returns the name of a value that
+        the layers read and the script has changed since the stages started, or "". The stages still use the old
+        value."""
         return self, self._outside.changed()
 
     def __enter__(self) -> Lines:
@@ -77,12 +79,14 @@ class RemoteStages:
     # --- gradients ---
 
     def fresh(self) -> bytes:
-        """Returns 1 for each parameter whose next gradient replaces the old one; 0 if the next one is added to it."""
+        """Returns one flag byte for each parameter of the stages: 1 if its next gradient overwrites the old one, 0 if
+        it accumulates."""
         self._send_own()
         return bytes(parameter.grad is None for parameter in self.parameters)
 
     def gradients(self, got: bytes) -> dict[Tensor, Tensor]:
-        """Sets ``parameter.grad`` to a placeholder for each new gradient. Returns {}: the stages keep the gradients."""
+        """Sets ``parameter.grad`` to a proxy tensor for each parameter that ``got`` flags as having a gradient. Returns
+        an empty dict, because the real gradients stay in the stages."""
         for parameter, has_one in zip(self.parameters, got, strict=True):
             if has_one and parameter.grad is None:
                 parameter.grad = gradient_of(parameter, self._home(parameter).gradient())
@@ -111,8 +115,8 @@ class RemoteStages:
         self.ask(SCALE, factor)
 
     def step_stages(self, index: int, optimizer: optim.Optimizer, averaged: dict[int, float]) -> None:
-        """Does an optimizer step in the stages. ``index``: of ``optimizer`` among the optimizers that the script has
-        wrapped. ``averaged``: worker -> weight of its gradient."""
+        """Makes the stages do a step of ``optimizer`` on their parameters. ``index``: the optimizer's position among
+        those that the script has wrapped. ``averaged``: worker's rank -> weight of its gradient in the average."""
         self._send_own()
         mask = bytes(parameter.grad is not None for parameter in self.parameters)
         self.ask(stage_commands.STEP, stage_commands.StageStep(index, optimizers.settings(optimizer), mask, averaged))

@@ -18,7 +18,7 @@ from paceline.layouts.hosts.stage_commands import NORM, STEP, StageStep
 from paceline.memory.tensor_line import TensorNote
 from paceline.network.tensor_commands import Norm, encode, mean
 
-_VALUES, _TAKEN = "values", "taken"  # commands: new parameters; the new parameters have arrived
+_VALUES, _TAKEN = "values", "taken"  # message types: new parameters, and the acknowledgement that they have arrived
 _TYPES: dict[str, Any] = {NORM: Norm, STEP: StageStep}
 StageRequest: TypeAlias = "Norm | StageStep"
 Gradients: TypeAlias = "list[Tensor | None]"  # a gradient for each parameter; None if the worker has none
@@ -29,10 +29,10 @@ class StageServer:
 
     def __init__(
         self,
-        lines: Mapping[int, Any],  # worker -> connection to its stage
+        lines: Mapping[int, Any],  # worker's rank -> connection to its stage with the same layers
         parameters: Sequence[Tensor],
         place: slice,  # the index range of ``parameters`` among the parameters of all stages
-        # does an optimizer step with the averaged gradients, or returns their norm
+        # Callback that does an optimizer step with the averaged gradients, or returns their norm.
         answer: Callable[[StageRequest, Gradients], float],
     ) -> None:
         self._by_worker, self._parameters, self._place, self._answer = lines, parameters, place, answer
@@ -47,14 +47,16 @@ class StageServer:
         self._send_values(self._by_worker)
 
     def receive(self, line: Any) -> None:
-        """Receives another stage's gradients. Also calls ``ask`` if worker 0 has no gradient: nothing else does."""
+        """Receives a request with gradients from another worker's stage. If worker 0 is not among the averaged workers,
+        handles the request at once, because worker 0 will send no request of its own."""
         asked = self._receive(next(worker for worker, one in self._by_worker.items() if one is line))
         if 0 not in asked.averaged:
             self.ask(asked, None)
 
     def ask(self, asked: StageRequest, own: Gradients | None) -> float:
-        """Averages the gradients of the workers in ``asked.averaged``; ``own`` is worker 0's. Then does an optimizer
-        step, or returns this stage's part of the norm."""
+        """Averages the gradients of the workers in ``asked.averaged``, waiting for those that have not arrived; ``own``
+        is worker 0's. Then does an optimizer step or computes this stage's part of the norm, and answers the other
+        stages."""
         siblings = [worker for worker in asked.averaged if worker]
         for worker in siblings:
             if worker not in self._arrived:
@@ -65,7 +67,8 @@ class StageServer:
         part = self._answer(asked, mean(gradients, asked.averaged))
         steps = isinstance(asked, StageStep)
         if steps:
-            # First updates the stages that wait for no answer. The answer lets the other stages' workers continue.
+            # Updates the stages of workers that sent no gradient first. The answers below unblock the other workers,
+            # and by then all stages must have the new parameters.
             self._send_values([worker for worker in self._by_worker if worker not in siblings])
         for worker in siblings:
             self._by_worker[worker].send(_note(_VALUES, part), self._values() if steps else [])

@@ -1,4 +1,4 @@
-"""Commands from a worker to its stages on other hosts. More commands are in ``network/tensor_commands.py``.
+"""Commands from a worker to its pipeline stages on other hosts. More commands are in ``network/tensor_commands.py``.
 
 A command passes through all stages, like a batch, and returns to the worker. Batches and commands keep their order, so
 a stage finishes an optimizer step before it computes the next batch.
@@ -16,7 +16,7 @@ LAYERS = "layers"  # the first command: tells the stages which layers to compute
 NORM = "norm"  # asks for the norm of the gradients; each stage adds its part
 STEP = "step"  # makes all stages do an optimizer step
 SHARE = "share"  # copies the parameters of worker 0's stages to the stages of all other workers
-DONE = "done"  # marks a message as a stage's answer, which the next stages only send on to the worker
+DONE = "done"  # marks a command as answered; later stages only forward the message to the worker
 
 
 class StagePlan(msgspec.Struct, frozen=True):

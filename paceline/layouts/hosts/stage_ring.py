@@ -21,8 +21,8 @@ _BEFORE, _AFTER, _SIBLING = "before", "after", "sibling"  # roles of a process t
 class StageLines:
     before: RemoteLine
     after: RemoteLine
-    siblings: dict[int, RemoteLine]  # worker -> connection to its stage with the same layers; empty unless in worker 0
-    server: RemoteLine | None  # connection to worker 0's stage with the same layers; None in worker 0
+    siblings: dict[int, RemoteLine]  # in worker 0's stages: other worker's rank -> connection to its matching stage
+    server: RemoteLine | None  # connection to worker 0's stage with the same layers; None in worker 0's stages
 
 
 class StageListener:

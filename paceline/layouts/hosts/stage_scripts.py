@@ -1,8 +1,8 @@
 """Connects a worker and its *stages*: processes on other hosts that compute some layers of the worker's model.
 
-Every process runs the same script, and builds the whole model: only the first batch shows which layers there are. Until
-then, large parameters are in files (``memory/disk_tensors.py``). At the first batch, a stage stops its script, and
-begins to compute layers. The ranks of a worker's stages follow the worker's rank.
+Every process runs the same script, and builds the whole model: only the first batch shows which layers can be
+pipelined. Until then, large parameters are kept in files on disk (``memory/disk_tensors.py``). At the first batch, a
+stage stops its script, and begins to compute layers. A worker's stages have the ranks directly after the worker's rank.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _PATIENCE = timedelta(seconds=600)  # how long to wait for other processes, whic
 
 @dataclass(frozen=True)
 class StagePlace:
-    """Tells which process of which worker this is. Stage 0 is the worker itself."""
+    """This process's position in the job: its worker and its pipeline stage. Stage 0 is the worker process itself."""
 
     worker: int
     workers: int
@@ -82,7 +82,8 @@ class _Wrapped:
         self._steppers: list[optim.Optimizer] = []
 
     def _note(self, objects: Sequence[Any]) -> nn.Module | None:
-        """Returns the largest model in ``objects``, or None if an earlier call has already returned a model."""
+        """Records the optimizers in ``objects``. Returns the largest model in ``objects``; None if there is none, or if
+        an earlier call has already found a model."""
         self._steppers += [one for item in objects if isinstance(item, optim.Optimizer) for one in stepping(item)]
         if self._model is not None:
             return None
@@ -92,7 +93,7 @@ class _Wrapped:
 
 
 class Stages(_Wrapped):
-    """The worker's side: connects to its stages, and spreads the script's largest model over them."""
+    """Used in a worker: connects to the worker's pipeline stages, and spreads the script's largest model over them."""
 
     def __init__(self, place: StagePlace) -> None:
         from paceline.layouts.hosts.stage_ring import reach_stages
@@ -182,7 +183,8 @@ class _Clipped:
         self.exchanges = [self]
 
     def norm(self, exchange: Any, chosen: bytes, order: float) -> float:
-        """Returns the norm of the stages' gradients. The caller must first compute the norm of the worker's own."""
+        """Returns the norm of the stages' averaged gradients. The caller must first compute the gradient norm of the
+        worker's local parameters, because that call fixes which workers are in the average."""
         return self._stages.norm_of_stages(chosen, order, self._worker.averaged)
 
     def clipped(self, exchange: Any, factor: torch.Tensor) -> None:
@@ -191,7 +193,8 @@ class _Clipped:
 
 
 class StageScript(_Wrapped):
-    """The script in a stage: runs up to the first call of the model, then computes layers until the worker ends."""
+    """Used in a stage process: lets the user's script run up to the first call of the model, then computes this stage's
+    layers until the worker ends."""
 
     def __init__(self, place: StagePlace) -> None:
         """Connects to the neighbour stages. Raises HostError."""
@@ -216,7 +219,7 @@ class StageScript(_Wrapped):
         from paceline.layouts.hosts.remote_stage import serve
 
         self._building.close()
-        for number in (signal.SIGINT, signal.SIGTERM):  # ignored: this process ends when the worker ends
+        for number in (signal.SIGINT, signal.SIGTERM):  # the stage ignores these signals; it ends when its worker ends
             signal.signal(number, signal.SIG_IGN)
         serve(self.place.stage, model, self._steppers, self._lines)
         sys.exit(0)

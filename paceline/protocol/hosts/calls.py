@@ -1,8 +1,8 @@
 """The table of remote calls: the methods that a remote worker can call on its proxy on the coordinator's host.
 
 ``proxy.finish()`` on the worker's host calls ``Proxy.finish`` (``hosts/remote_calls_proxy.py``) and returns its result.
-What needs no tensors and no translation is answered by the objects that answer a worker on that host: ``LocalSeat``,
-and ``Passes`` for calls about the script's loops (``protocol/loop_calls.py``). The messages are made from the
+Calls that need no tensors and no conversion go directly to the objects that also serve local workers: ``LocalSeat``,
+and ``Passes`` for calls about the script's loops (``protocol/loop_calls.py``). The message types are generated from the
 signatures, and the decoder refuses arguments of other types. Tensors are sent before the call or answer that they
 belong to.
 """
@@ -28,7 +28,7 @@ class RemoteProcessId(msgspec.Struct, frozen=True, array_like=True):
     host: str
     pid: Number
     door: bytes  # the address of a Unix socket at which the process listens
-    are_apart: bool  # the run's workers are on several hosts
+    are_apart: bool  # True if the run's workers are on several hosts
 
 
 class Parameter(msgspec.Struct, frozen=True, array_like=True):
@@ -46,13 +46,15 @@ class SharedOptimizer(msgspec.Struct, frozen=True, array_like=True):
     parameters: list[Parameter]
     state: Any  # the optimizer's state without its tensors
     spec: bytes  # describes the parameters and the optimizer; must be equal on all workers
-    memory: str = OWN  # where the worker keeps its parameters, see ``mirrors.py``
-    members: Sequence[Number] = ()  # the workers of this host, if their gradients are averaged before sending
-    # all workers whose gradients the hosts average among themselves; empty if the coordinator averages
+    memory: str = OWN  # where the worker keeps its parameters: OWN, COORDINATOR, ... of ``mirrors.py``
+    members: Sequence[Number] = ()  # ranks of this host's workers, if the host averages their gradients before sending
+    # Ranks of all workers whose gradients are all-reduced between hosts; empty if the coordinator averages them.
     crew: Sequence[Number] = ()
-    replaces: Number | None = None  # index of the optimizer before the script wrapped it again with other parameters
+    # index of the earlier optimizer that this one replaces, if the script has wrapped it again with other parameters
+    replaces: Number | None = None
     mark: Number = 0  # hash of the parameters of a joining worker, whose script may have loaded its own checkpoint
-    is_standby: bool = False  # the worker needs a ``Position`` with each step
+    # True if the worker's machine can take over as coordinator, and so needs checkpoint metadata with each step
+    is_standby: bool = False
 
 
 class Pushed(msgspec.Struct, frozen=True, array_like=True):
@@ -67,11 +69,12 @@ class Pushed(msgspec.Struct, frozen=True, array_like=True):
     computed_s: float = 0.0  # how long the script has computed since the last step; 0: not measured
 
 
-# --- the table ---
+# --- the calls ---
 
 
 class SeatNotes(Protocol):
-    """Calls without an answer to ``LocalSeat``. ``Seat`` (``engine/worker/seat.py``) explains them."""
+    """Calls by which a remote worker reports to the coordinator's host without waiting for an answer. ``Seat``
+    (``engine/worker/seat.py``) documents each method."""
 
     def log(self, loss: float | None, values: dict[str, float]) -> None: ...
 
@@ -87,7 +90,7 @@ class SeatNotes(Protocol):
 
 
 class SeatCalls(SeatNotes, Protocol):
-    """Calls to ``LocalSeat``."""
+    """Calls of a remote worker that ``LocalSeat`` answers, the class that also serves the coordinator's own workers."""
 
     def counts(self) -> bool:
         """Returns whether this worker's gradients are used: False until a replacement worker has joined the others."""
@@ -96,29 +99,31 @@ class SeatCalls(SeatNotes, Protocol):
 
 
 class ProxyNotes(Protocol):
-    """Calls without an answer that ``Proxy`` runs."""
+    """Calls that a remote worker makes to its proxy on the coordinator's host without waiting for an answer."""
 
     def local_step(
         self, exchange: Number, void: bool, bad: Number | None = None, brings: bool = False, mask: bytes = b""
     ) -> None:
-        """The script has done a step on this worker only. ``bad``: a parameter whose gradient was not finite.
-        ``brings``: the worker has also sent the result of its local steps, for the parameters in ``mask``."""
+        """Reports an optimizer step that changed only this worker's parameters. ``bad``: index of a parameter whose
+        gradient was not finite. ``brings``: True if the worker has also sent the result of its local steps, for the
+        parameters in ``mask``."""
 
     def dropped(self, index: Number, in_hand: bool) -> None:
-        """As in ``Seat``."""
+        """Reports that the script has zeroed the gradients of optimizer ``index`` without a step. ``in_hand``: True if
+        that included the current batch's gradient."""
 
     def has_sent(self, exchange: Number, size_bytes: Number) -> None:
         """The worker has sent this many bytes of gradients to workers on other hosts since the last such call."""
 
 
 class ProxyCalls(ProxyNotes, Protocol):
-    """Calls that ``Proxy`` answers."""
+    """Calls that a remote worker makes to its proxy, the process that acts for it on the coordinator's host."""
 
     # --- the worker ---
 
     def settle(self, process: RemoteProcessId) -> bool:
-        """The first call. Returns True if the worker is on the coordinator's host, and can use the run's shared memory
-        directly. The proxy has then sent the worker the file descriptors for that."""
+        """Registers the worker's process; must be the first call. Returns True if the worker is on the coordinator's
+        host. The proxy has then sent it file descriptors with which it can use the run's shared memory directly."""
 
     def introduce(self, host: str, pid: Number) -> dict[str, Any]:
         """Returns the run's configuration and directory, the coordinator's CPU and torch version, and how many
@@ -128,8 +133,8 @@ class ProxyCalls(ProxyNotes, Protocol):
         """Returns the sums of these int64 and float64 numbers over all workers, for ``run.sum`` and ``run.mean``."""
 
     def finish(self, asked_rank: bool, has_store: bool, left_out: list[str]) -> None:
-        """The script has ended. ``asked_rank``: it has read its rank. ``has_store``: it has called ``run.store``.
-        ``left_out``: warnings of modules that were trained only on this worker."""
+        """Reports that the script has ended. ``asked_rank``: the script has read its rank. ``has_store``: it has called
+        ``run.store``. ``left_out``: warnings about modules that were trained only on this worker."""
 
     def broke(self, failure: Failed) -> None:
         """The script has ended with this exception."""
@@ -137,37 +142,39 @@ class ProxyCalls(ProxyNotes, Protocol):
     # --- optimizers: ``exchange`` is the index of the optimizer ---
 
     def wrap_optimizer(self, asked: SharedOptimizer) -> tuple[Number, Number] | None:
-        """Shares an optimizer. Returns the process ID and file descriptor of the coordinator's memory if the worker can
-        map it. Else sends the newest values and returns None."""
+        """Registers an optimizer with the run. If the worker can map the coordinator's shared memory, returns the
+        process ID and file descriptor of that memory. Otherwise sends the worker the newest values and returns None."""
 
     def step_optimizer(self, exchange: Number, void: bool, pushed: Pushed, settings: bytes, edits: bytes) -> bool:
-        """Does an optimizer step. Returns whether this worker's gradient was applied. ``void``: do not apply it.
-        ``settings``: changed hyper-parameters. ``edits``: mask of parameters that the script has changed itself; their
-        values were sent before."""
+        """Does an optimizer step. Returns whether this worker's gradient was applied. ``void``: True to discard the
+        gradient. ``settings``: changed hyper-parameters. ``edits``: mask of the parameters that the script has changed
+        itself; the worker sends their values before this call."""
 
     def claim_batch(self, count: Number, reads_ahead: bool) -> Turn:
-        """As in ``Seat``. The buffers of the worker's models are sent before the call and before the answer."""
+        """Returns this worker's first batch of the next step, which has ``count`` batches (``Seat.claim_batch``). The
+        models' buffers are sent to the proxy before the call, and back before the answer."""
 
     def store_batch(self, void: bool, pushed: Pushed, settings: bytes) -> Turn | None:
-        """As in ``Seat``; the arguments are those of ``step_optimizer``. Buffers are sent as for ``claim_batch``."""
+        """Stores the gradient of the worker's batch. Returns its next batch, or None when the step has all gradients.
+        The arguments are as in ``step_optimizer``. The models' buffers are sent both ways, as for ``claim_batch``."""
 
     def edit(self, exchange: Number, edits: bytes) -> None:
         """At the end of an epoch, sends parameters that the script has changed itself since the last step, for workers
         that have missed this step. ``edits``: as in ``step_optimizer``."""
 
     def meet(self, settings: dict[Number, bytes]) -> None:
-        """Makes the proxy run the waiting ``Notes`` now. ``settings``: optimizer -> changed hyper-parameters, after
-        local steps. Without them, the worker gets no new parameters."""
+        """Makes the proxy run the worker's queued calls now. ``settings``: optimizer -> its changed hyper-parameters,
+        after local steps. Only with ``settings`` does the worker get new parameters."""
 
     def norm(self, exchange: Number, pushed: Pushed, chosen: bytes, order: float) -> float:
         """Returns the norm of the averaged gradients. ``chosen``: a byte for each parameter, 1 to include it."""
 
     def load_checkpoint(self, exchange: Number, parameters: bool, state: Any, undone: Number = 0) -> None:
-        """The script has loaded a checkpoint. Sends its parameters, or its optimizer state, to all workers. ``undone``:
-        how often it has loaded others before, as for an evaluation, and restored the old ones."""
+        """Sends all workers the parameters or the optimizer state of a checkpoint that the script has loaded.
+        ``undone``: how many times the script has loaded weights only temporarily before, as for an evaluation."""
 
     def show_state(self, exchange: Number) -> Any:
-        """Sends the tensors of the optimizer's state. Returns the state without them (params/packing.py)."""
+        """Sends the worker the tensors of the optimizer's state. Returns the rest of the state (params/packing.py)."""
 
     def leave(self, exchange: Number) -> None:
         """Called when the worker stops sharing parameters with its host. Sends the worker the newest parameters."""
@@ -178,15 +185,15 @@ class ProxyCalls(ProxyNotes, Protocol):
     # --- other tensors ---
 
     def copy_first(self, table: bytes, checksums: list[Number]) -> list[Number]:
-        """Returns the places of the tensors in ``table`` that differ between workers, and sends worker 0's values of
-        these. ``checksums``: of the worker's own values."""
+        """Broadcasts worker 0's values of the tensors in ``table`` that differ between workers, and returns their
+        indices. ``checksums``: a checksum of each tensor on the calling worker."""
 
     def wrap_buffers(self, table: bytes) -> None:
-        """From now on, averages the buffers in ``table`` over all workers at the end of every epoch. Their values were
-        sent before."""
+        """From now on, averages the buffers in ``table`` over all workers at the end of every epoch. The worker sends
+        their values before this call."""
 
     def wrap_store(self, asked: SharedOptimizer) -> Number:
-        """Shares the tensors of a ``run.store``, which this optimizer updates. Returns the store's number."""
+        """Creates a ``run.store`` with the tensors that the optimizer ``asked`` updates. Returns the store's index."""
 
     def push_store(self, store: Number, pushed: dict[Number, Number], settings: bytes) -> None:
         """Applies gradients to a ``run.store``. ``pushed``: tensor -> its number of sparse dimensions, 0 for a dense
@@ -198,7 +205,7 @@ class ProxyCalls(ProxyNotes, Protocol):
     def await_store(self, store: Number) -> None:
         """Waits until the worker's last gradients are applied to the store."""
 
-    # --- embeddings on row servers: see ``RowCalls`` (``engine/worker/row_seat.py``) ---
+    # --- embedding tables that servers hold: see ``RowCalls`` (``engine/worker/row_seat.py``) ---
 
     def agree(self, name: str, value: bytes) -> bytes: ...
 
@@ -212,21 +219,23 @@ class ProxyCalls(ProxyNotes, Protocol):
         """Registers a loader and returns its number. ``mark``: hash of its data. ``size``: batch size, 0 if unknown."""
 
     def divide(self, loader: Number, epoch: Number, deal: Number, window: Number) -> list[Number]:
-        """Returns the sizes of the batches in this window (data/balance.py); [] if all batches of the epoch have one
-        size."""
+        """For ``--balance``: returns each worker's batch size in the epoch's global batch number ``window``. Returns []
+        if all batches of the epoch have the same size."""
 
     def divided(self, loader: Number, epoch: Number, deal: Number) -> list[tuple[Number, list[Number]]]:
-        """Returns how an epoch's windows were divided: (first window with these sizes, the sizes)."""
+        """For ``--balance``: returns each change of the workers' batch sizes in an epoch, as (index of the first global
+        batch with the new sizes, the sizes)."""
 
     def draw_lease(self, loader: Number, total: Number | None, at_least: Number, begins: bool) -> Number | None:
         """Assigns the next free batch to this worker. Returns the batch's index, or None if no batch is free.
-        ``begins``: if true, also does what ``begin_lease`` does."""
+        ``begins``: True to call ``begin_lease`` as well, which saves a round trip."""
 
     def drop_lease(self, loader: Number) -> None:
-        """Gives back the last assigned batch, which is beyond the end of the data."""
+        """Gives back the batch index that was last assigned to this worker, since it is beyond the end of the data."""
 
     def begin_lease(self, loader: Number) -> bool:
-        """Called when the script gets the oldest assigned batch. Returns whether the worker still has the batch."""
+        """Called when the script begins the oldest batch assigned to this worker. Returns whether the batch is still
+        assigned to the worker."""
 
 
 class Notes(LoopNotes, SeatNotes, ProxyNotes, Protocol):
@@ -234,7 +243,7 @@ class Notes(LoopNotes, SeatNotes, ProxyNotes, Protocol):
 
 
 class Calls(LoopCalls, SeatCalls, ProxyCalls, Notes, Protocol):
-    """All calls. Each blocks until its method has returned."""
+    """All calls that a remote worker can make to its proxy. A call with an answer blocks until the answer arrives."""
 
 
 # --- messages ---
@@ -254,7 +263,7 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag_field="call"):
         return type(self).__name__ in NOTES
 
     def is_in(self, table: type) -> bool:
-        """True if this is a call of one of the tables above."""
+        """True if this message calls a method of ``table``, a protocol class such as ``SeatCalls``."""
         return hasattr(table, type(self).__name__)
 
     def answered_by(self, answers: ProxyCalls | SeatCalls | LoopCalls) -> Any:
@@ -281,7 +290,8 @@ CALLS = NOTES | {name: _message(method) for name, method in _methods(Calls).item
 
 
 def calling(ask: Callable[[Any], Any]) -> Any:
-    """Returns an object with the methods of ``Calls``. Each passes its message to ``ask``, and returns the answer."""
+    """Returns an RPC stub with the methods of ``Calls``. Each method passes a message to ``ask``, and returns what
+    ``ask`` returns."""
 
     def method(message: type[Call]) -> Callable[..., Any]:
         return lambda *arguments, **named: ask(message(*arguments, **named))

@@ -31,16 +31,18 @@ class HostSlot(Protocol):
 
 
 _WORKERS = 2**16  # larger than any rank, so that one integer can store a version and a rank
-LEAVES = 2**62  # the value in ``offered`` of a worker whose gradients are never averaged on its host again
+# a worker publishes this in ``offered`` when it stops averaging gradients with its host's workers for good
+LEAVES = 2**62
 
 
 def offer(number: int, norm: int | None = None) -> int:
-    """Returns what a worker writes to ``offered`` if its gradient for a step or a gradient norm may be averaged."""
+    """Returns the status that a worker publishes if its gradient for step ``number``, or for the gradient norm
+    ``norm``, may be averaged with those of its host's other workers."""
     return alone(number, norm) + 1
 
 
 def alone(number: int, norm: int | None = None) -> int:
-    """Returns what a worker writes to ``offered`` if it sends its own gradient, not its host's average."""
+    """Returns the status that a worker publishes if it sends its own gradient, not its host's average."""
     return 2 * (norm or (number + 1) * NORMS)
 
 
@@ -52,7 +54,7 @@ def comes_to(number: int, member: int, offered: Column) -> bool:
 def are_together(
     number: int, members: Sequence[int], offered: Column, deaths: Column, board: BoardState, norm: int | None = None
 ) -> bool | Waiting:
-    """True if these workers, all on one host, send one averaged gradient for step ``number``. False: each its own."""
+    """True if these workers of one host send one averaged gradient for step ``number``. False if each sends its own."""
     missing = [member for member in members if offered[member] != offer(number, norm)]
     for member in missing:
         if offered[member] in (alone(number, norm), LEAVES) or is_out(member, board):
@@ -70,8 +72,8 @@ def is_one(members: Sequence[int], offered: Column, deaths: Column) -> bool:
 
 
 def is_pushed(worker: int, number: int, pushed: Column, slots: Sequence[HostSlot], least: int | None = None) -> bool:
-    """True if step ``number`` uses an average that includes this worker's gradient. For a gradient norm, ``pushed`` is
-    the column ``asked``, and ``least`` the norm's number."""
+    """True if step ``number`` uses a host's average that includes this worker's gradient. To ask about a gradient norm
+    instead, pass each worker's last requested norm as ``pushed``, and the norm's number as ``least``."""
     lead = slots[worker].lies_in(number)
     return lead is not None and slots[lead].lies_in(number) == lead and pushed[lead] >= (least or number)
 
@@ -91,7 +93,7 @@ def asked_for(worker: int, offered: Column, asked: Column, slots: Sequence[HostS
 
 
 class PushColumns(Protocol):
-    """What workers publish about one optimizer in shared memory. A column has a value for each worker."""
+    """The progress that workers publish in one optimizer's shared memory. Each property has a value for each worker."""
 
     @property
     def pushed(self) -> Column: ...
@@ -123,9 +125,9 @@ def version(number: int, loads: int) -> int:
     return number + loads + 1
 
 
-# ``word`` encodes which version of the parameters a host was sent last and, until the version has arrived, which worker
-# receives it. The coordinator sends the next version only after that, since it may use another worker's connection, and
-# the versions could then arrive in the wrong order.
+# The functions below encode in one integer the last version of the parameters that was sent to a host and, until it has
+# arrived, the worker that receives it. The coordinator sends the next version only after the arrival: it may use
+# another worker's connection, so two versions could arrive in the wrong order.
 
 
 def sent(version: int, worker: int) -> int:

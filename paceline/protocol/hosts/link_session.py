@@ -45,7 +45,7 @@ class LinkLimits:
     heartbeat_s: float = 0.5  # after sending nothing for this long, send a heartbeat
     silence_s: float = 3.0  # after receiving nothing for this long, close the connection
     give_up_s: float = 60.0  # after this long without a connection, end the session
-    window_bytes: int = 64 * 2**20  # `send` waits while more than this is unacknowledged
+    window_bytes: int = 64 * 2**20  # `send` blocks while more bytes than this are unacknowledged
     window_messages: int = 4096  # `send` waits while more messages than this are unacknowledged
 
 
@@ -54,9 +54,9 @@ class SendWindow(Generic[T]):
 
     def __init__(self, limit_bytes: int, limit_messages: int) -> None:
         self._limit_bytes, self._limit_messages = limit_bytes, limit_messages
-        # (message, size), oldest first; the first one has the number ``acknowledged + 1``
+        # The unacknowledged (message, size in bytes), oldest first. The first has the number ``acknowledged + 1``.
         self._kept: deque[tuple[T, int]] = deque()
-        self._written = 0  # how many messages of ``_kept`` are written to the current connection
+        self._written = 0  # how many of the unacknowledged messages were written to the current connection
         self._ever = 0  # the highest message number written on any connection
         self.acknowledged = 0
         self.kept_bytes = 0
@@ -145,7 +145,7 @@ class Incoming:
         self._told = min(self._told, self.received - 1)
 
     def owes_much(self, limit_bytes: int, limit_messages: int) -> bool:
-        """True if so much is unacknowledged that an acknowledgement must be sent now."""
+        """True if the unacknowledged bytes or messages have reached a limit, so an acknowledgement must be sent now."""
         return self._owed_bytes >= limit_bytes or self.received - self._told >= limit_messages
 
     def acknowledge(self) -> int:
@@ -194,7 +194,7 @@ def retry_in_s(attempt: int, fraction: float) -> float:
 class Peer(msgspec.Struct, frozen=True):
     rank: int
     role: str
-    incarnation: int = 0  # how many processes with this role and rank there were before
+    incarnation: int = 0  # how many earlier processes have had this role and rank
 
     def __str__(self) -> str:
         again = f" (restart {self.incarnation})" if self.incarnation else ""
@@ -206,7 +206,7 @@ class Hello(msgspec.Struct, frozen=True, tag_field="t", tag=1, array_like=True):
 
     job: str
     peer: Peer
-    session: bytes  # a random ID
+    session: bytes  # a random ID of the session, which stays the same across reconnections
     attempt: int  # counts the attempts to connect; each opens both TCP connections
     lane: int  # 0 if the connecting side writes to this TCP connection, 1 if it reads from it
     received: int  # number of the last message that the sender has received

@@ -23,12 +23,12 @@ class OfExchange(RemoteMessage, frozen=True):
 # Where a remote worker keeps its parameters:
 OWN = "own"  # the worker has its own parameters; the coordinator sends new values after each step
 COORDINATOR = "coordinator"  # the worker uses the coordinator's shared memory, on the same host
-MIRROR = "mirror"  # one of two workers: updates its own parameters, after receiving the other one's gradients
+MIRROR = "mirror"  # the run has two workers; this one receives the other's gradients and updates its own parameters
 HOST = "host"  # the workers of one host share a copy of the parameters, and update it together
 REDUCER = "reducer"  # the only worker of a host updates its own parameters, after an all-reduce between hosts
 
 
-# Requests to a worker that has offered its gradient for averaging, and waits for the result.
+# Requests from the coordinator to a remote worker whose gradient is ready, and which waits for the step's result.
 
 
 class SendAverage(OfExchange, frozen=True, tag=65):
@@ -47,17 +47,18 @@ class SendOwn(OfExchange, frozen=True, tag=66):
 
 
 class Follow(msgspec.Struct, frozen=True, array_like=True):
-    """Makes a worker apply step ``number`` to its copy of the parameters. The gradients were sent before."""
+    """Makes a remote process apply step ``number`` to its copy of the parameters. The gradients precede this
+    message."""
 
     number: Number
     loads: Number  # how many checkpoints the run has loaded
-    # Of each worker: rank, weight of its gradient in the average, clipping factor, mask of parameters with a gradient.
+    # For each worker: rank, weight of its gradient in the average, clipping factor, mask of parameters with a gradient.
     sources: list[tuple[Number, float, float, bytes]]
     settings: bytes  # the hyper-parameters, if they have changed
 
 
 def mistaken(told: Follow, workers: int, parameters: int, settings_bytes: int) -> str | None:
-    """Returns why ``told`` is invalid for a copy of the parameters with these sizes, or None."""
+    """Returns why the step command ``told`` is invalid for an optimizer with these sizes, or None if it is valid."""
     ranks = [source[0] for source in told.sources]
     if not ranks or len(set(ranks)) < len(ranks) or max(ranks) >= workers:
         return f"what workers {ranks} of {workers} have pushed"
@@ -70,12 +71,13 @@ def mistaken(told: Follow, workers: int, parameters: int, settings_bytes: int) -
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True):
-    """What a checkpoint of a step needs besides tensors and the script's state. Only the standby's worker gets it."""
+    """The metadata for a checkpoint of one step: all except tensors and the script's state. It is sent only to the
+    worker on the standby machine, which takes over if the coordinator's machine is lost."""
 
     state: bytes  # the checkpoint's ``state.json``
-    sums_start: Number  # where ``sums`` belongs in the run's file of ``run.sum`` results
+    sums_start: Number  # byte offset of ``sums`` in the run's file of ``run.sum`` results
     sums: bytes
-    sums_end: Number  # the size of that file
+    sums_end: Number  # size in bytes of the run's file of ``run.sum`` results
 
 
 class Close(OfExchange, frozen=True, tag=67):
@@ -86,11 +88,11 @@ class Close(OfExchange, frozen=True, tag=67):
 
 
 class Brought(msgspec.Struct, frozen=True, array_like=True):
-    """The coordinator has sent new values for the parameters that a host's workers share: those after step ``number``
-    and ``loads`` loaded checkpoints. ``comes``: True if it sent them to this worker, False if to another of the host.
+    """Announces that the coordinator has sent a host new parameters: those after step ``number`` and ``loads`` loaded
+    checkpoints. ``comes``: True if they were sent to this worker, False if to another worker of the same host.
 
-    A host with one worker (REDUCER) is always sent the parameters. ``comes`` is then True if the optimizer's state was
-    sent too. Without this state, the next step has no all-reduce between hosts.
+    A host with one worker (REDUCER) always receives the parameters. There ``comes`` is True if the optimizer's state
+    was sent too. Without this state, the next step has no all-reduce between hosts.
     """
 
     number: Number

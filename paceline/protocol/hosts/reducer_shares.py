@@ -37,13 +37,13 @@ class ReducerMessage(msgspec.Struct, frozen=True, tag_field="t", array_like=True
 
 
 class GradientShare(ReducerMessage, frozen=True, tag=1):
-    """The sender's gradients for the share of a block that the receiver averages."""
+    """Carries the sender's gradients for the shard of block ``cell`` that the receiver averages (reduce-scatter)."""
 
     cell: Number
 
 
 class AveragedShare(ReducerMessage, frozen=True, tag=2):
-    """The averages that the sender has computed for a block of gradients."""
+    """Carries the sender's averaged shard of the gradient block ``cell`` to another host (all-gather)."""
 
     cell: Number
 
@@ -97,7 +97,7 @@ def cut(start: int, stop: int, most: int) -> list[tuple[int, int]]:
 
 
 def share(start: int, stop: int, reducer: int, reducers: int) -> tuple[int, int]:
-    """Returns the part of ``[start, stop)`` that host ``reducer`` averages. It may be empty."""
+    """Returns the shard of the values ``[start, stop)`` that host ``reducer`` averages. The shard may be empty."""
     grains = -(-(stop - start) // _GRAIN)
     first, end = grains * reducer // reducers, grains * (reducer + 1) // reducers
     return min(start + first * _GRAIN, stop), min(start + end * _GRAIN, stop)
@@ -106,9 +106,9 @@ def share(start: int, stop: int, reducer: int, reducers: int) -> tuple[int, int]
 class ArrivedGradients:
     """Tracks which gradients have arrived at host ``me``, and which ``cells`` (blocks of gradients) it has averaged.
 
-    ``members``: the averaging worker of each host; weights have the same order. ``is_for_all``: each host averages
-    whole cells. Raises InvalidMessage if a host sends messages for a step long ago: this host would wait forever for
-    the other host's current gradients.
+    ``members``: for each host, the worker that averages; the weights have the same order. ``is_for_all``: True if each
+    host averages whole blocks, not shards. Raises InvalidMessage for a message about a very old step: otherwise this
+    host would wait forever for the sender's current gradients.
     """
 
     def __init__(self, me: int, members: Sequence[int], cells: Sequence[int], *, is_for_all: bool = False) -> None:
@@ -117,7 +117,7 @@ class ArrivedGradients:
         self.shares: tuple[float, ...] = (1 / len(members),) * len(members)
         # host -> block of gradients -> the last step for which it has arrived
         self._parts = {member: dict.fromkeys(cells, 0) for member in members}
-        # Three dicts, from a member to the last step for which it has sent Given, Averaged, or any message.
+        # Three dicts: host -> the last step for which it has sent the message Given, the message Averaged, any message.
         self._given, self._averaged, self._latest = (dict.fromkeys(members, 0) for _ in range(3))
         self._off: set[int] = set()  # steps whose average will not be used
         self._settled = 0  # the last step for which the hosts' weights in the average are final
@@ -186,7 +186,7 @@ class ArrivedGradients:
         return bool(self._ready)
 
     def next(self) -> tuple[int, int]:
-        """Returns a block of gradients to average, and a ticket to pass to ``average`` afterwards."""
+        """Returns the next block of gradients to average, and its version, which the caller passes to ``average``."""
         cell = self._ready.popleft()
         return cell, self._changes[cell]
 
@@ -215,7 +215,7 @@ class ArrivedGradients:
         return number == self.number and all(averaged == number for averaged in self._averaged.values())
 
     def missing(self, number: int) -> list[int]:
-        """Returns the hosts that must still send something before the average of this step is whole."""
+        """Returns the hosts whose gradients or averages for step ``number`` have not all arrived yet."""
         told = self._given if self._is_for_all else self._averaged
         return [member for member in self._members if told[member] < number]
 

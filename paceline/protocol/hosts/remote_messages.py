@@ -49,7 +49,7 @@ class Letter(RemoteMessage, frozen=True, tag=73):
     enclosed: list[EnclosedTensor]
 
 
-# Requests to a worker that waits for the answer to its call.
+# Requests from the proxy to its remote worker, which handles them while it waits for the answer to a call.
 
 
 class Show(RemoteMessage, frozen=True, tag=60):
@@ -66,7 +66,7 @@ class Keep(RemoteMessage, frozen=True, tag=61):
 
 
 class Fill(RemoteMessage, frozen=True, tag=69):
-    """Requests the initial parameters for all workers. Answer: Shown, with the optimizer's state."""
+    """Asks a worker for its parameters, which become all workers' initial ones. Answer: Shown, with optimizer state."""
 
 
 class Where(RemoteMessage, frozen=True, tag=56):
@@ -74,19 +74,20 @@ class Where(RemoteMessage, frozen=True, tag=56):
 
 
 class Final(RemoteMessage, frozen=True, tag=98):
-    """Requests what the file of ``--leave`` has. Answer: Shown, with ``FinalWeights``."""
+    """Asks a worker for the final weights, for the file of ``--leave``. Answer: Shown, with ``FinalWeights``."""
 
 
 class KeepServedRows(RemoteMessage, frozen=True, tag=99):
-    """Makes row servers keep their rows for a checkpoint, after these steps. Answer: Shown, with ``SavedRows``."""
+    """Makes the servers of embedding tables apply the ``recent`` steps, and keep their rows for a checkpoint. Answer:
+    Shown, with ``SavedRows``."""
 
     checkpoint: Number
     recent: dict[Number, RecentSteps]
 
 
 class FinalTensor(msgspec.Struct, frozen=True, array_like=True):
-    """A tensor of the file. ``shared``: the optimizer and the parameter's place in it, whose newest values the
-    coordinator has. Else the worker has sent the values."""
+    """Describes one tensor of the model's final weights. ``shared``: (index of the optimizer, index of the parameter)
+    if the coordinator has the newest values. None if the worker has sent the values."""
 
     name: str
     shared: tuple[Number, Number] | None = None
@@ -100,15 +101,15 @@ class FinalWeights(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Shown(RemoteMessage, frozen=True, tag=62):
-    """Answers a request of the proxy. ``failure``: why the request has failed."""
+    """A remote worker's answer to a request of its proxy. ``kept``: the result. ``failure``: the error, if any."""
 
     kept: Any = None
     failure: Failed | None = None
 
 
 class Ask(RemoteMessage, frozen=True, tag=2):
-    """A worker's call, after earlier calls without answers (``notes``), and small tensors. Answer: Answer, or
-    RunEnded."""
+    """A remote worker's call to its proxy. ``notes``: earlier calls that need no answer, and run first. ``enclosed``:
+    small tensors that the calls need. Answer: Answer, or RunEnded."""
 
     notes: list[Note]
     call: AnyCall
@@ -116,7 +117,7 @@ class Ask(RemoteMessage, frozen=True, tag=2):
 
 
 class Await(msgspec.Struct, frozen=True, array_like=True):
-    """Makes the worker wait for the newest values of the remote servers (server_ranges.py)."""
+    """Makes a worker wait for new parameters from the parameter servers on other hosts (server_ranges.py)."""
 
     number: Number  # the step or log entry whose new parameters the worker must wait for
     comes: bool  # True: the servers send the values by themselves. False: the worker must request them.
@@ -131,28 +132,30 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
     holds: bool = False  # learning rate schedulers must not step any more, since training has ended
     step: int = 0
     epochs: list[int] = []  # for each loader, the index of its current epoch
-    # loader -> whether a step has used the gradient of its last batches. Results are sent once.
+    # Loader -> whether a step has used the gradient of the loader's last batches. Each result is sent only once.
     verdicts: dict[int, bool] = {}
     periods: list[int] = []  # for each optimizer, the number of local steps since the workers last averaged
-    # optimizer whose new parameters were sent -> indices of the parameters of which only changed rows were sent
+    # The keys are the optimizers whose new parameters were sent. Each value lists the sparse parameters of which only
+    # the changed rows were sent.
     fresh: dict[int, list[int]] = {}
     buffers: bool = False  # averaged buffers, such as those of BatchNorm, were sent
     follow: dict[int, Follow] = {}  # optimizer -> instructions to apply a step to this host's copy of its parameters
-    # optimizer -> the version of the new values for this host's copy of its parameters
+    # Optimizer -> which version of its parameters the coordinator has sent to this host.
     brought: dict[int, Brought] = {}
     apart: list[int] = []  # optimizers whose parameters this host's workers must no longer share
     deals: list[Deal | None] = []  # this worker's share of each loader's batches
     workers: int = 0  # how many workers the run should have
-    first: bool = False  # the worker is worker 0, or all with a lower rank are lost for good
+    first: bool = False  # True if this is worker 0, or if all workers with a lower rank have died and are not replaced
     joined: bool = True  # False while gradients of this newly added worker are not used yet
-    behind: bool = False  # the script must repeat finished epochs to catch up
+    behind: bool = False  # True while the script must replay finished epochs to catch up with the other workers
     takes: bool = False  # the script's state, such as schedulers, must be restored before the next batch
     saves: bool = False  # a checkpoint is due after this batch
     awaits: dict[int, Await] = {}  # optimizer -> the new parameters to wait for, from servers on other hosts
     coded: list[int] = []  # optimizers whose new parameters were sent as compressed differences from the old
-    # worker -> weight of its gradient in the last average; only with ``--layout``, or embeddings on row servers
+    # Worker -> weight of its gradient in the last average. Sent only with ``--layout``, or if servers hold embeddings.
     averaged: dict[int, float] = {}
-    numbers: list[dict[str, float]] = []  # after a step: what it has set in the optimizer's ``param_groups``, by group
+    # for each of the optimizer's ``param_groups``: the values that the last step has set there
+    numbers: list[dict[str, float]] = []
     recent: dict[int, RecentSteps] = {}  # optimizer with embeddings -> its steps since the last answer
 
 
@@ -173,7 +176,7 @@ class Printed(RemoteMessage, frozen=True, tag=63):
 
 
 class IdleReport(RemoteMessage, frozen=True, tag=64):
-    """Reports that the worker's process has done nothing for ``seconds``, though it does not wait for an answer."""
+    """Reports that the worker's process has been idle for ``seconds``, although it is not waiting for its proxy."""
 
     seconds: float
 

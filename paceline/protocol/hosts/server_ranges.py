@@ -20,7 +20,8 @@ from paceline.protocol.hosts.mirrors import Follow, OfExchange, RemoteMessage, m
 from paceline.protocol.hosts.remote_messages import RunEnded, TensorPiece
 from paceline.protocol.messages import Failed, Number
 
-# Special values of ``part`` in messages. SHARE: a server's share in synchronous training. WHOLE: all its parameters.
+# Special values of the field ``part`` in messages. SHARE: the server's shard of the parameters in synchronous training.
+# WHOLE: all parameters that the server has.
 SHARE, WHOLE = 0, -1
 
 _Part = Annotated[int, msgspec.Meta(ge=WHOLE, lt=2**62)]
@@ -34,17 +35,19 @@ def is_elsewhere(server: int, hosts: int) -> bool:
 
 
 def parts_of(server: int, servers: int, parts: int) -> list[int]:
-    """Returns the numbers of the parts of the parameters that this server updates. Synchronous training: [SHARE]."""
+    """Returns the indices of the parameter shards that this server updates; [SHARE] in synchronous training."""
     return list(range(server, parts, servers)) if parts else [SHARE]
 
 
 def fetch_word(before: int, *, parameters: bool, state: bool) -> int:
-    """Returns the number of the coordinator's next request for values. Its lowest two bits say which values."""
+    """Returns the ID of the coordinator's next request for a server's values; ``before`` is the previous ID. The lowest
+    two bits say whether parameters and optimizer state are requested."""
     return (before // 4 + 1) * 4 + 2 * parameters + state
 
 
 def fetches(word: int) -> tuple[bool, bool]:
-    """Decodes the number of a request: (whether it is for parameters, whether it is for optimizer state)."""
+    """Decodes the ID of a request to a server. Returns (whether it asks for parameters, whether for optimizer
+    state)."""
     return bool(word & 2), bool(word & 1)
 
 
@@ -55,7 +58,7 @@ class Attach(OfExchange, frozen=True, tag=80):
     """Describes an optimizer that the script has wrapped."""
 
     spec: bytes
-    codec: str = "none"  # compresses what the server and the workers send each other
+    codec: str = "none"  # name of the compression for tensors between the server and the workers
 
 
 class SetValues(OfExchange, frozen=True, tag=81):
@@ -71,19 +74,19 @@ class SyncStep(OfExchange, frozen=True, tag=82):
 
 
 class Apply(OfExchange, frozen=True, tag=83):
-    """Makes the server apply an asynchronous step, log entry ``number``, to one part of its parameters."""
+    """Makes the server apply an asynchronous step, log entry ``number``, to shard ``part`` of the parameters."""
 
     part: _Part
     number: Number
     staleness: Number
     # For each worker: rank, how many gradients it has sent, weight in the average, mask of parameters with a gradient.
     members: Sequence[tuple[Number, Number, float, bytes]]
-    workers: Sequence[Number]  # workers that get a copy of the new values
+    workers: Sequence[Number]  # ranks of the workers to which the server sends the new parameters
     settings: bytes  # hyper-parameters for this step, from the first worker in ``members``
 
 
 class Fetch(OfExchange, frozen=True, tag=84):
-    """Requests the server's values while no optimizer step runs. Answer: Fetched."""
+    """Asks a server for its parameters or optimizer state, while no optimizer step runs. Answer: Fetched."""
 
     number: Number  # encodes which values are requested; ``fetches`` decodes it
 
@@ -105,7 +108,7 @@ class Stepped(OfExchange, frozen=True, tag=91):
 
 
 class Applied(OfExchange, frozen=True, tag=92):
-    """The server has applied an asynchronous step to ``part``, and has sent the new values to the workers."""
+    """The server has applied an asynchronous step to shard ``part``, and has sent the workers the new parameters."""
 
     part: _Part
     number: Number
@@ -131,7 +134,7 @@ class ServerTerminated(RemoteMessage, frozen=True, tag=97):
 
 
 class GetValues(OfExchange, frozen=True, tag=95):
-    """A worker requests all values of the server. Answer: Newest."""
+    """A worker asks a server for all parameters that the server has. Answer: Newest."""
 
     number: Number
     loads: Number  # the server answers once the run has loaded this many checkpoints
@@ -166,7 +169,7 @@ class ExchangeSizes:
 
 
 def mistaken_step(told: SyncStep, sizes: ExchangeSizes, done: Mapping[int, int]) -> str | None:
-    """Returns why this step cannot be applied, or None. ``done``: part -> the last step or log entry applied to it."""
+    """Returns why a server cannot apply this synchronous step, or None. ``done``: shard -> its last applied step."""
     follow = told.follow
     if sizes.parts:
         return f"round {follow.number} of an exchange that is stepped as entries of the log come"
@@ -179,7 +182,7 @@ def mistaken_step(told: SyncStep, sizes: ExchangeSizes, done: Mapping[int, int])
 
 
 def mistaken_apply(told: Apply, sizes: ExchangeSizes, done: Mapping[int, int]) -> str | None:
-    """Returns why this asynchronous step cannot be applied, or None. ``done``: part -> number of its last log entry."""
+    """Returns why a server cannot apply this asynchronous step, or None. ``done``: shard -> its last log entry."""
     if not sizes.parts:
         return f"entry {told.number} of an exchange that is stepped in rounds"
     if told.part not in done:

@@ -1,15 +1,16 @@
 """Decides which machine coordinates a run of ``--hosts``, while machines are lost, cut off and come back.
 
-Each machine has a hand (``hosts/starters/hand.py``), and each hand sends a ``Beat`` to all others once a tick. The
-*leader* is the hand beside the coordinator. Time is counted in ticks, so a machine that sleeps sees no time pass.
+Each machine runs an agent process (``hosts/starters/hand.py``), which sends a heartbeat (``Beat``) to all other agents
+once a tick. The *leader* is the agent on the coordinator's machine. A *term* identifies a leader's period in office.
+Time is counted in ticks, so a machine that sleeps sees no time pass.
 
-1. A hand's term never decreases. The hand obeys only the coordinator of its term.
-2. A hand stays with its leader while it hears the leader. So a machine that comes back cannot draw hands away.
-3. A hand takes over only if no hand in its reach hears the leader, and none has a newer copy of the run.
-4. Of two leaders that meet, the one with fewer trained samples yields. Never both do.
-5. A coordinator that ends on a living machine ends the run: nobody takes over. A machine that shuts down is lost.
+1. An agent's term never decreases. The agent obeys only the coordinator of its term.
+2. An agent keeps its leader while the leader's heartbeats arrive. So a returning machine cannot take agents away.
+3. An agent takes over only if no agent that it reaches hears the leader, and none has a newer checkpoint.
+4. If two leaders reach each other, the one with fewer trained samples steps down. Never both do.
+5. If a coordinator ends while its machine runs, the run ends: no agent takes over. A machine that shuts down is lost.
 
-There is no majority: two machines cannot tell a dead neighbour from a cut cable, so each part trains on.
+No majority is needed: two machines cannot tell a dead peer from a cut cable, so each network partition keeps training.
 """
 
 from __future__ import annotations
@@ -21,18 +22,20 @@ import msgspec
 
 from paceline.protocol.messages import Number
 
-LOST_TICKS = 20  # a machine that is silent for so long counts as lost
-WAIT_TICKS = 600  # a hand ends after so long without a coordinator
-SHORT_WAIT_TICKS = 20  # the same if no other coordinator can come, or if the hand has never heard one
+LOST_TICKS = 20  # a machine counts as lost after this many heartbeat intervals without a heartbeat
+WAIT_TICKS = 600  # a machine's agent process exits after this many heartbeat intervals without a coordinator
+# replaces WAIT_TICKS if no machine may take over as coordinator, or if the agent has never heard from a coordinator
+SHORT_WAIT_TICKS = 20
 NO_COPY = -1
 
 
 class Term(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """``number`` grows with each takeover, and when a leader must outrank the hands of a part that has yielded."""
+    """A term of the leader election: says which machine coordinates the run. ``number`` grows with each takeover, and
+    when a leader must win over machines whose own leader has stepped down."""
 
     number: Number = 0
-    leader: Number = 0  # the machine of the coordinator
-    since: Number = 0  # the number with which this coordinator began
+    leader: Number = 0  # index of the machine that runs the coordinator
+    since: Number = 0  # the term number at which this coordinator started
 
     @property
     def coordinator(self) -> tuple[int, int]:
@@ -41,36 +44,37 @@ class Term(msgspec.Struct, frozen=True, order=True, array_like=True):
 
 
 class Beat(msgspec.Struct, frozen=True, array_like=True):
-    """The state of a hand."""
+    """The heartbeat that each machine's agent process sends to all other machines: the sender's state."""
 
     term: Term
     leads: bool
-    hears: bool  # True if the hand leads, or hears its leader
-    samples: Number  # how many its coordinator has trained on
-    offers: Annotated[int, msgspec.Meta(ge=NO_COPY)]  # samples in the copy from which the hand could take over
+    hears: bool  # True if the sender is the leader, or receives the leader's heartbeats
+    samples: Number  # number of samples that the sender's coordinator has trained on
+    # number of trained samples in the checkpoint from which the sender could take over; NO_COPY if it cannot
+    offers: Annotated[int, msgspec.Meta(ge=NO_COPY)]
     stops: bool  # True once the user has asked to stop the run
-    has_ended: bool  # True once its coordinator has ended the run
+    has_ended: bool  # True once the sender's coordinator has ended the run
 
 
 class Succession:
-    """The decisions of the hand of machine ``me``. The caller reads ``term``, ``leads`` and ``is_over`` after each
-    call.
+    """Leader election, as run by the agent process of machine ``me``. The caller reads ``term``, ``leads`` and
+    ``is_over`` after each call.
 
-    ``workers``: how many each machine has. ``fewest``: with fewer workers, a part does not take over; None: no part
-    does. ``leads``: True for the hand that ``paceline run`` starts beside itself.
+    ``workers``: the number of workers on each machine. ``fewest``: a network partition needs this many workers to start
+    its own coordinator; None: it never does. ``leads``: True on the machine where ``paceline run`` was started.
     """
 
     def __init__(self, me: int, workers: Sequence[int], fewest: int | None, *, leads: bool = False) -> None:
         self._me, self._workers, self._fewest = me, workers, fewest
         self.term, self.leads = Term(), leads
         self.samples = 0
-        self.winner: int | None = None  # the machine to which this hand has yielded last
-        self.saved = 0 if leads else NO_COPY  # samples in this machine's copy of the run; set by the caller
-        self.is_free = True  # False while another coordinator has locked this machine's copy; set by the caller
+        self.winner: int | None = None  # the machine in whose favour this machine last stepped down as leader
+        self.saved = 0 if leads else NO_COPY  # trained samples in this machine's checkpoint; the caller sets it
+        self.is_free = True  # False while another coordinator has locked this machine's checkpoint; the caller sets it
         self.stops = self._has_ended = self._gives_up = False
-        self._beats: dict[int, Beat] = {}  # the last of each hand that is not lost
-        self._silent: dict[int, int] = {}  # ticks since each of these beats
-        self._waited = 0  # ticks without a coordinator
+        self._beats: dict[int, Beat] = {}  # machine -> its last heartbeat; lost machines are removed
+        self._silent: dict[int, int] = {}  # machine -> heartbeat intervals since its last heartbeat
+        self._waited = 0  # number of heartbeat intervals since a coordinator was last heard of
         self._has_heard = leads
 
     @property
@@ -79,38 +83,39 @@ class Succession:
 
     @property
     def is_over(self) -> bool:
-        """True if this hand must send a last beat, and end."""
+        """True if this machine's agent process must send a last heartbeat, and exit."""
         return self._has_ended or self._gives_up
 
     @property
     def hears(self) -> bool:
-        """True if this hand leads, or hears its leader."""
+        """True if this machine is the leader, or receives the leader's heartbeats."""
         beat = self._beats.get(self.term.leader)
         return self.leads or (beat is not None and beat.leads and self._is_ours(beat))
 
     @property
     def present(self) -> list[int]:
-        """The machines that obey this hand's coordinator, this one included."""
+        """The machines that follow the same coordinator as this machine, including this one."""
         return sorted([self._me, *(other for other, beat in self._beats.items() if self._is_ours(beat))])
 
     @property
     def part(self) -> list[int]:
-        """The machines with which this hand's next or newest coordinator can begin, this one first."""
+        """The machines with which a new coordinator can start here: this one, then all reachable ones without a
+        leader."""
         return [self._me, *sorted(other for other, beat in self._beats.items() if not beat.hears)]
 
     @property
     def standby(self) -> int | None:
-        """The machine to which a leader copies checkpoints."""
+        """The machine to which the leader copies checkpoints, so that it can take over; None if there is none."""
         return None if self._fewest is None else next((one for one in self.present if one != self._me), None)
 
     def offer_of(self, machine: int) -> int:
         return self._beats[machine].offers if machine in self._beats else NO_COPY
 
     def obeys(self, term: Term) -> bool:
-        """True if this hand starts workers for the coordinator of ``term``."""
+        """True if this machine may start workers for the coordinator of ``term``."""
         return term.coordinator == self.term.coordinator and not self.is_over
 
-    # --- what happens ---
+    # --- events ---
 
     def hear(self, other: int, beat: Beat) -> None:
         self._beats[other], self._silent[other] = beat, 0
@@ -135,8 +140,9 @@ class Succession:
             self.term, self.leads, self.samples = Term(number, self._me, number), True, self.saved
 
     def trained(self, samples: int) -> None:
-        """Called with the progress of this hand's coordinator. While two leaders compare theirs, it stands still: else
-        each might always be ahead of the other's last beat."""
+        """Records how many samples this machine's coordinator has trained on. The count is frozen while another leader
+        is reachable. Otherwise each leader might always be ahead of the other's last heartbeat, and neither would step
+        down."""
         if self.leads and not any(beat.leads for beat in self._beats.values()):
             self.samples = max(self.samples, samples)
 
@@ -144,7 +150,7 @@ class Succession:
         self._has_ended |= self.leads
 
     def shut_down(self) -> None:
-        """Ends this hand, but not the run: the others take its machine for lost."""
+        """Ends this machine's agent process, but not the run. The other machines will treat this machine as lost."""
         self._gives_up = True
 
     # --- the rules ---
@@ -163,7 +169,7 @@ class Succession:
             self.term, self.samples, self._has_heard = beat.term, beat.samples, True
 
     def _is_next(self) -> bool:
-        """True if this hand must take over."""
+        """True if this machine must take over as coordinator now."""
         own = self._offers
         for other, beat in self._beats.items():
             if beat.hears and (self._is_ours(beat) or beat.samples >= own):
@@ -183,5 +189,5 @@ class Succession:
 
 
 def _strength(beat: Beat) -> tuple[int, int, int]:
-    """Orders leaders. With equal samples, the older coordinator stays."""
+    """Returns the key by which two leaders are compared: more trained samples win, then the older coordinator."""
     return beat.samples, -beat.term.since, -beat.term.leader

@@ -268,7 +268,7 @@ def test_columns_take_data_frames() -> None:
     frame = pd.DataFrame({"ward": ["A", "B"], "age": [40, 50], "bmi": [20.5, 22]})
     columns = paceline.Columns(keys=frame[["ward"]], features=frame[["age", "bmi"]], net=nn.Identity())
     assert columns(columns.rows(["B"])).tolist() == [[50, 22]]
-    with pytest.raises(ConfigError, match="the features hold what is no number"):
+    with pytest.raises(ConfigError, match="the features have a value that is not a number"):
         paceline.Columns(keys=frame["ward"], features=frame, net=nn.Identity())
     frame.loc[1, "bmi"] = None
     with pytest.raises(ConfigError, match="column 'bmi' of the features has missing values"):
