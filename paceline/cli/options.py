@@ -46,7 +46,7 @@ JOB_OPTIONS: OptionTable = {
         "--run-dir DIR": "folder in which each run gets its own folder [default: runs]",
     },
     "Checkpoints and failures": {
-        "--checkpoint-every N": "save a checkpoint every N steps, or every 30s, 5m, 2h; never: only at Ctrl-C "
+        "--checkpoint-every N": "save a checkpoint every N steps, or every 30s, 5m, 2h; never: only at a signal "
         "[default: every 1 to 30 minutes]",
         "--keep N": "number of checkpoints to keep, also when the run is done [default: 2 while it trains]",
         "--restarts N": "replace a worker that dies, at most N times in a row without progress [default: 3]",

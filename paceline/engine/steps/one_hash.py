@@ -17,7 +17,7 @@ def accumulates() -> ConfigError:
     return ConfigError(
         "--batches-per-step needs one optimizer.step() after each batch, and the script has read two without one",
         why="each worker gets other batches, so a script that accumulates, skips, or reads ahead would group them "
-        "differently with other workers",
+        "differently with another number of workers",
         fix="call optimizer.step() after every batch of one loader; to accumulate 4, multiply --batches-per-step by 4",
     )
 
@@ -138,7 +138,7 @@ def skips_by_scaler() -> str:
 
 def stops_by_loss() -> str:
     return warning(
-        "with other workers, --until-loss and --patience may stop at another step",
+        "with another number of workers, --until-loss and --patience may stop at another step",
         why="the loss that a worker logs after a step counts with the next one",
         fix="for the same result with any workers: --steps or --epochs",
     )
