@@ -16,7 +16,7 @@ from paceline.config_values import MAX_SERVERS, parse_adapt, parse_layout, parse
 from paceline.errors import UsageError
 from paceline.paces import MAX_WORKERS, MOST, Pace, Sync, is_number, parse_pace, require, within
 
-# Most steps that --profile records; a transformer's unpacked trace has 0.1 MB per step, worker and layer
+# Most steps that --profile records. A transformer's uncompressed trace takes 0.1 MB per step, worker and layer.
 MAX_PROFILED = 20
 MAX_BATCHES_PER_STEP = 1024  # limit of --batches-per-step; each batch needs a gradient in shared memory
 MAX_COMPENSATION = 1e38  # limit of --compensate; a larger factor does not fit into float32
@@ -30,7 +30,7 @@ COMPENSATION = 0.04  # default strength of the correction of stale gradients (la
 TRACKERS = ("tensorboard", "wandb", "mlflow", "trackio")  # experiment trackers, by their Python package names
 CODECS = ("none", "bf16", "int8", "int4", "int2")  # ways to compress gradients, with error feedback
 NEVER = "never"  # value of ``checkpoint_every`` that turns off automatic checkpoints
-OLD_NAMES = {"runs": "run_dir"}  # old names of a Job's fields, which scripts and config files may have
+OLD_NAMES = {"runs": "run_dir"}  # former name -> current name of a Job field; scripts and config files may use either
 OLD_OPTION = "servers_apart"  # former option, still accepted; users now write server_hosts="own"
 
 
@@ -43,8 +43,8 @@ def renamed(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def check_names(caller: str, options: Mapping[str, Any], known: set[str], fixes: Mapping[str, str]) -> None:
-    """Raises UsageError for an option that is not in ``known``. ``fixes`` maps such an option to the advice that the
-    error gives."""
+    """Raises UsageError for an option that is not in ``known``. ``fixes``: advice to show for specific unknown
+    options."""
     for name in sorted(options.keys() - known):
         close = difflib.get_close_matches(name, known, n=1)
         raise UsageError(
@@ -73,7 +73,7 @@ class Job:
 
     - ``name``: part of the run directory's name
     - ``max_workers``, ``max_servers``: if None, the properties ``places`` and ``server_places`` give the defaults
-    - ``assign``: if None, becomes ``lease`` for paces bounded and async, else ``round_robin``
+    - ``assign``: if None, becomes ``lease`` in the modes bounded and async, else ``round_robin``
     - ``engine``: ``ssh`` with ``hosts``; ``torchrun`` if torchrun has started the script
     - ``server_hosts``: with Ray, 0 means one machine per server, or fewer if the cluster has fewer.
       ``"own:N"`` sets ``servers_apart``, and ``server_hosts`` to N
@@ -81,13 +81,13 @@ class Job:
     - ``compensate``: strength of the correction of stale dense gradients (lambda of Zheng et al. 2017)
     - ``adapt``: which settings may change during the run, and their upper limits: ``workers:8,pace``
     - ``split_batches``: divides the script's own batches among the workers, so steps equal those of one process
-    - ``batches_per_step``: with ``audit``, None becomes ``workers``. If it is set, ``threads`` becomes 1 in place of
-      None, since kernels round differently with another number of threads
+    - ``batches_per_step``: defaults to ``workers`` if ``audit`` is set. With either option, ``threads`` defaults to 1,
+      because floating-point rounding depends on the number of threads
     - ``slow``: which workers to slow down on purpose: ``1:3x`` makes worker 1 three times slower
-    - ``clip``: limits the norm of the averaged gradient at paces sync and quorum, else of each gradient
-    - ``steps``: the same value means the same number of samples at every pace
+    - ``clip``: the largest norm of the averaged gradient in the modes sync and quorum, else of each worker's gradient
+    - ``steps``: a given value trains on the same number of samples in every synchronization mode
     - ``checkpoint_every``: if None, paceline chooses the times (``engine/checkpoint/save_times.py``)
-    - ``keep``: if None, two checkpoints stay during the run, and none when it is done
+    - ``keep``: if None, two checkpoints are kept during the run, and none after it has finished
     """
 
     name: str
@@ -253,7 +253,8 @@ class Job:
 
     @property
     def has_remote_stages(self) -> bool:
-        """True if torchrun or Ray starts a worker's pipeline stages. Then workers cannot be replaced or added."""
+        """True if the model is split into pipeline stages that torchrun or Ray starts. In such a run, workers cannot be
+        replaced or added."""
         return self.stages > 1 and self.engine != "local"
 
     @property
@@ -272,7 +273,8 @@ class Job:
 
     @property
     def keeps_checkpoints(self) -> bool:
-        """True if checkpoints stay when the run is done: the user has asked for some."""
+        """True if checkpoints are kept after the run finishes, because the user set ``keep`` or a checkpoint
+        interval."""
         return self.keep is not None or self.checkpoint_every not in (None, NEVER)
 
     @property
@@ -321,22 +323,25 @@ class Job:
 
     @property
     def parties(self) -> dict[str, str]:
-        """Maps each data table that a separate process reads (vertical federated learning) to its owner's key file. The
-        key file is "" if this run starts the process itself (``--apart``)."""
+        """For vertical federated learning: maps the name of each data table that has its own process to the key file of
+        the table's owner.
+
+        The key file is "" if this run starts the process itself (``--apart``).
+        """
         apart = dict.fromkeys((name.strip() for name in (self.apart or "").split(",") if name.strip()), "")
         return apart | dict(self.other_owners)
 
     @property
     def other_owners(self) -> list[tuple[str, str]]:
-        """The (table name, key file) of each other data owner in ``--party``. The key file is "?" if the user named
-        none."""
+        """The (table name, key file) of each external data owner in vertical federated learning (``--party``). The key
+        file is "?" if the user named none."""
         pairs = (one.partition("=") for one in (self.party or "").split(",") if one.strip())
         return [(name.strip(), key.strip() or "?") for name, _, key in pairs]
 
     @property
     def parties_here(self) -> int:
-        """The number of data tables (``--apart``) that are each read by a separate process on this machine. They come
-        first in ``parties``."""
+        """The number of local processes that each read one data table (``--apart``, vertical federated learning). Their
+        tables come first in ``parties``."""
         return sum(not key for key in self.parties.values())
 
 

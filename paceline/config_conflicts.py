@@ -179,8 +179,11 @@ def _check_speeds(job: Job) -> None:
 
 
 def _check_split_batches(job: Job) -> None:
-    """Raises UsageError if ``--split-batches`` conflicts with another setting. It needs ``--pace sync``: only there
-    does each step use every worker's slice of the batch, and so equal a step of single-process training."""
+    """Raises UsageError if ``--split-batches`` conflicts with another setting.
+
+    The option needs ``--pace sync``. Only in that mode does each step use every worker's slice of the batch, as it must
+    to match single-process training.
+    """
     for option, is_set, instead in (
         ("pace", not isinstance(job.pace, Sync), "sync"),
         ("data", job.data != "shared", "shared"),
@@ -216,11 +219,12 @@ def _check_batches_per_step(job: Job) -> None:
 
 
 def why_not_balanced(job: Job) -> UsageError | None:
-    """Returns an error that says why ``balance`` does not work with the other options; None if it does."""
+    """Returns an error if ``--balance`` (slower workers get smaller parts of each batch) conflicts with another option,
+    else None."""
     for option, is_set, instead, why in (
         ("pace", not isinstance(job.pace, Sync), "sync", "only at sync, each step waits for the slowest worker"),
         ("data", job.data != "shared", "shared", "it divides batches that all workers can read"),
-        ("assign", job.assign != "round_robin", "round_robin", "it needs batches that workers get in turn"),
+        ("assign", job.assign != "round_robin", "round_robin", "it needs round-robin assignment of batches"),
         ("layout", job.stages > 1, "none", "the speed of pipeline stages is not measured"),
     ):
         if is_set:

@@ -88,7 +88,7 @@ def _not_toml(path: Path, text: str, said: str) -> ConfigError:
     number = int(place[1]) if place else len(text.splitlines())
     line = text.splitlines()[number - 1].strip() if text.strip() else ""
     key, _, value = (part.strip() for part in line.replace(":", "=", "=" not in line).partition("="))
-    if not value or _is_toml(line):  # a line that is valid alone repeats a key: suggest commenting it out
+    if not value or _is_toml(line):  # if the line parses on its own, its key is a duplicate: comment it out
         fix = f"# {line}"
     else:
         fix = f"{key} = {value}" if _is_toml(f"{key} = {value}") else f"{key} = '{value.strip(_QUOTES)}'"

@@ -34,7 +34,8 @@ def parse_layout(text: str) -> tuple[int, int]:
 
 
 def parse_server_hosts(text: str) -> int:
-    """Returns N of ``"own:N"``, the number of machines with parameter servers only. Raises UsageError."""
+    """Parses ``--server-hosts own:N`` and returns N, the number of machines that run only parameter servers. Raises
+    UsageError."""
     word, colon, number = text.strip().lower().partition(":")
     counts = [str(count) for count in range(1, MAX_SERVERS + 1)]
     why = f"own:N gives the servers N machines without workers, 1 to {MAX_SERVERS}; own gives them one"

@@ -24,8 +24,8 @@ class PacelineError(Exception):
     ``what``: what went wrong, such as the invalid value and the allowed ones. ``why``: the reason. ``fix``: text that
     users can paste.
 
-    Instead of ``fix``, pass ``options`` with values that work, or ``meant``: a mistyped word and the likely correct
-    one. The command line then prints the corrected command.
+    Instead of ``fix``, pass ``options`` (option values that would work) or ``meant`` (a mistyped word and its
+    correction). The CLI then builds and prints the corrected command.
     """
 
     exit_code = 1

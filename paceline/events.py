@@ -45,7 +45,7 @@ class RunInfo(msgspec.Struct, kw_only=True):
 
 
 class Started(msgspec.Struct, frozen=True, tag="started"):
-    """Event: all processes exist and the scripts have begun."""
+    """Event: all processes have started, and the workers are running the user's script."""
 
     directory: str
     processes: list[Process]
@@ -77,9 +77,9 @@ class Epoch(msgspec.Struct, frozen=True, tag="epoch", omit_defaults=True):
 class Metric(msgspec.Struct, frozen=True, tag="metric"):
     """One line of metrics.jsonl: the metrics of one training step, over all workers.
 
-    With ``--pace bounded`` or ``async``, a line covers as many gradients as there are workers. With ``--pace local:H``,
-    it covers H steps. Values that the script logs after an epoch get a line of their own, which has the number of the
-    epoch's last step, no samples and no durations.
+    With ``--pace bounded`` or ``async`` and N workers, a line covers N gradients. With ``--pace local:H``, it covers H
+    steps. Values that the script logs after an epoch get a separate line, with the epoch's last step number and without
+    samples or durations.
     """
 
     step: int

@@ -11,8 +11,9 @@ from typing import Any, ClassVar, TypeGuard
 from paceline.errors import UsageError
 
 MAX_WORKERS = 256  # limited by the size of the shared-memory table that holds each process's state
-MOST = 2**53  # the largest value of any option that is a whole number
-_NUMBERS = ("quorum", "staleness", "every")  # numbers inside --pace, such as 2 in quorum:2; not options of their own
+MOST = 2**53  # upper limit for every integer option
+# Parameters inside a --pace value, such as the 2 in quorum:2. They have no command-line flags.
+_NUMBERS = ("quorum", "staleness", "every")
 # (learning rate, momentum) of the outer optimizer of local SGD, by name; "nesterov" is DiLoCo's setting
 OUTERS = {"average": (1.0, 0.0), "nesterov": (0.7, 0.9)}
 
@@ -35,7 +36,7 @@ def within(name: str, value: Any, low: int, high: int) -> None:
 
 
 class Pace:
-    """Base class of the synchronization modes. Other modules ask its properties how a mode behaves.
+    """Base class of the synchronization modes. Other modules read its properties to learn how a mode behaves.
 
     To add a mode, add a subclass and make the function ``_pace`` parse it.
     """
@@ -51,7 +52,7 @@ class Pace:
         return self.averages_gradients or self.averages_parameters
 
     def waits_for_all(self, workers: int) -> bool:
-        """True if each update averages over all workers, so that a batch can be cut into one part for each."""
+        """True if every update waits for all workers, so that a batch can be split among them."""
         return self.meets_in_rounds or self.quorum >= workers
 
     @property

@@ -18,7 +18,8 @@ import msgspec
 from paceline.errors import UsageError
 
 NAME = "lock"
-HANDS = "hands"  # with --hosts: subdirectory with a folder for each machine's agent process, which locks its folder
+# With --hosts, an agent process starts each machine's workers. This subdirectory has one locked folder per agent.
+HANDS = "hands"
 ORDER = "order.json"  # with --hosts: the start arguments of a machine's agent process; deleted when the run ends
 COORDINATOR = "coordinator"  # with --hosts: file that names the machine that now coordinates the run
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock of 64-bit Linux: type, whence, start, length, pid
@@ -35,8 +36,8 @@ class _Owner(msgspec.Struct, frozen=True):
 
 @contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Keeps other processes from training in ``directory``. Raises UsageError if one does, OSError if the directory
-    cannot be written."""
+    """Locks ``directory``, so that no other process can train in it. Raises UsageError if it is already locked, and
+    OSError if it cannot be written."""
     import fcntl  # imported late, since Windows does not have it
 
     if is_locked(directory):

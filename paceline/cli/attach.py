@@ -22,7 +22,7 @@ from paceline.events import Summary
 from paceline.report.run_directories import RunFiles, find_run, goes_on, list_runs, read_run
 
 _LOOK_S = 0.05
-_START_S = 30.0  # seconds to wait for the agent process that starts this machine's workers to come up
+_START_S = 30.0  # seconds to wait until this machine's agent process, which starts the workers, is running
 
 
 def attach_run(arguments: Sequence[str], flags: Flags) -> int:

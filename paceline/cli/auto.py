@@ -59,13 +59,13 @@ def settled(arguments: Sequence[str], flags: Flags, engine: Engine) -> Flags:
         if not show.quiet:
             ours.print(line, soft_wrap=True)
 
-    # With --workers auto, the number of workers may change during the run, but never exceeds the benchmark's choice.
+    # With --workers auto, the run may change its number of workers, up to the number that the benchmark chose.
     adapts = "workers" in wanted and settings.sources["adapt"] == "default" and job.places > job.workers
     adapts = adapts and not count_gpus()
     if wanted == ["pace"] and (job.workers == 1 or job.batches_per_step):  # sync is the only choice
         return flags
     fixed = [f"{name} {'auto' if name in wanted else getattr(job, name)}" for name in usual]
-    if job.batches_per_step:  # part of the cache key, as it restricts the threads and the synchronization mode
+    if job.batches_per_step:  # this option belongs in the cache key: it limits what the benchmark may choose
         fixed += [f"{name} {getattr(job, name)}" for name in ("batches_per_step", "threads", "audit")]
     asked = [str(file_of(program)), *program.args, os.uname().nodename, machine(), *fixed]
     path = job.run_dir / "plans" / f"{program.name}-{sha256(msgspec.json.encode(asked)).hexdigest()[:8]}.json"

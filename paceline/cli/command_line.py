@@ -77,7 +77,7 @@ def parse(tokens: Sequence[str]) -> tuple[str, list[str], Flags]:
             if not equals or converted(option, value, typed):
                 flags[option] = True
         else:
-            if not equals and (len(group) == 1 or re.match(r"-(?![\d.])", group[1])):  # no word follows, or an option
+            if not equals and (len(group) == 1 or re.match(r"-(?![\d.])", group[1])):  # the option's value is missing
                 example = example_of(option)
                 raise UsageError(f"{typed} needs a value", fix="" if example else help, options={option: example})
             value = value if equals else group[1]
@@ -131,7 +131,8 @@ def grouped(tokens: Iterable[str], valued: Collection[str] = VALUED) -> Iterator
 
 
 def corrected(tokens: Sequence[str], options: Mapping[str, object]) -> str:
-    """Returns the command line with these values for ``options``, quoted for a shell. None removes an option."""
+    """Returns the command line with ``options`` set to the given values, quoted for a shell. A value of None removes
+    the option."""
     ours, script = split(tokens)
     words = len(command_of(ours).split())
     values = {flag(option): _typed(option, value) for option, value in options.items()}
@@ -152,8 +153,8 @@ def _typed(option: str, value: object) -> list[str]:
 
 
 def replaced(tokens: Sequence[str], word: str, meant: str) -> str:
-    """Returns the command line with ``meant`` instead of ``word``, which is an argument or an option's name. If
-    ``word`` is empty, ``meant`` is added at the end."""
+    """Returns the command line with ``word`` (an argument or an option's name) replaced by ``meant``. If ``word`` is
+    empty, appends ``meant``."""
     line = list(tokens) if word else [*tokens, ""]
     for place, token in enumerate(line):
         name, equals, value = token.partition("=")
@@ -192,7 +193,7 @@ def _take(script: list[str], known: set[str]) -> tuple[list[str], list[str]]:
     for group in grouped(script[:end], ours & VALUED):
         (taken if group[0].partition("=")[0] in ours else left).extend(group)
     if len(left) == (2 if left[0] == MODULE else 1):
-        end += 1  # leaves out the -- between paceline's options and the script's
+        end += 1  # drops the "--" that separates paceline's options from the script's
     return taken, left + script[end:]
 
 
@@ -223,8 +224,11 @@ def _unknown_option(word: str, known: Collection[str], tokens: Sequence[str], he
 
 
 def _behind_script(tokens: Sequence[str], known: Collection[str]) -> tuple[Script | None, str]:
-    """Corrects a command line that has the script's options before the script. Returns the script, and the command line
-    with all options that are not in ``known`` moved behind it; (None, "") if there is no script."""
+    """Corrects a command line in which the script's options come before the script's name.
+
+    Returns the script's name and the command line with every option not in ``known`` moved after that name. Returns
+    (None, "") if there is no script.
+    """
     command = command_of(tokens).split()
     place = next((at for at, token in enumerate(tokens) if token.endswith(".py") or token == MODULE), None)
     if place is None or " ".join(command) not in _HAVE_SCRIPT:

@@ -43,7 +43,7 @@ class Command:
     options: OptionTable = field(default_factory=dict)
     epilogue: str = ""
     required: tuple[str, ...] = ()  # arguments and flags that the user must give
-    explained: tuple[str, ...] = ()  # if set, ``--help`` explains only these options
+    explained: tuple[str, ...] = ()  # if not empty, ``--help`` describes only these options
 
 
 # All commands. The key "" describes ``paceline`` without a command.

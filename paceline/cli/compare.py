@@ -62,7 +62,7 @@ def run_compare(arguments: Sequence[str], flags: Flags, engine: Engine = run_her
 def _train(
     jobs: Sequence[Job], program: Script, show: ShowFlags, engine: Engine
 ) -> tuple[list[Path], Path | None, PacelineError | None]:
-    """Trains the jobs in order, and stops at the first failure. A run that diverges is skipped, and is no failure.
+    """Trains the jobs in order, and stops at the first failure. A diverged run is skipped and does not count as one.
 
     Returns the directories of the finished runs, the directory of the failed run, and its error. The last two are None
     if no run failed.
@@ -109,9 +109,9 @@ def compare_runs(arguments: Sequence[str], flags: Flags) -> int:
 
 
 def planned(arguments: Sequence[str], flags: Flags) -> tuple[list[Job], Script]:
-    """Returns a job for each combination of seed, synchronization mode and number of workers, and the script.
+    """Returns the jobs to run and the script. There is one job per seed, synchronization mode and number of workers.
 
-    The seed changes slowest, so an interrupted comparison has about equally many runs of each configuration. Raises
+    The jobs are ordered by seed, so an interrupted comparison has about equally many runs of each configuration. Raises
     UsageError, ConfigError.
     """
     common = {name: value for name, value in flags.items() if name not in ("pace", "workers", "seeds")}

@@ -27,7 +27,7 @@ from paceline.events import Epoch, Metric, Notice, Output, Record, Started, Summ
 
 REDRAW_S = 0.1
 PLAIN_LINE_S = 10.0
-AWAY_S = 1.0  # the progress line stays hidden this long after a script's tqdm bar, since the script may draw another
+AWAY_S = 1.0  # seconds to hide the progress line after a script's tqdm bar ends, in case another bar follows
 BAR_CELLS = 20
 MOST_VALUES = 3  # number of values from ``run.log`` that are shown beside the loss
 ERASE = "\r\x1b[2K\x1b[0m"  # go to the start of the line, erase it, reset colours
@@ -60,7 +60,7 @@ class Console:
         self._drawn = ""  # the progress line on the screen
         self._open = ""  # the last line of the script's output, while it has no newline
         self._printed_s = 0.0  # time of the script's last output
-        self._stale = False  # True if the progress line lacks the newest steps
+        self._stale = False  # True if steps have finished since the progress line was last drawn
         # Messages of workers' exceptions, held back until it is known whether the run continues
         self._raised = list[str]()
         self.summary: Summary | None = None
@@ -76,7 +76,7 @@ class Console:
             case Output():
                 self._print(record.text)
                 if self._live and self._stale:
-                    self._tick()  # shows steps that came too soon after the last redraw
+                    self._tick()  # catches up on steps that were not drawn because redraws are rate-limited
             case Epoch():
                 self.progress.epoch_begins(record)
             case Started():
@@ -98,8 +98,8 @@ class Console:
                     new_screen(is_stderr=True).print(record.text, soft_wrap=True)
                 elif record.text.startswith("warning: "):
                     self.say(record.text)
-                # Print the death of a process only if training continues, which a "; " in the event's text indicates.
-                # Otherwise the run's final error reports the death.
+                # Print a process's death only if training continues; the event's text then contains "; ". Otherwise the
+                # run's final error reports the death.
                 elif record.kind not in SILENT or (record.kind == "died" and "; " in record.text):
                     self.say(*self._raised)
                     self._raised.clear()
@@ -193,7 +193,8 @@ def header(job: Job) -> str:
 
 
 def step_text(batches: int, audit: float) -> str:
-    """Returns ``4 batches per step, 1 % of the steps audited``."""
+    """Describes ``--batches-per-step`` and ``--audit`` (the fraction of steps in which a second worker recomputes a
+    batch): ``4 batches per step, 1 % of the steps audited``."""
     audited = f", {100 * audit:g} % of the steps audited" if audit else ""
     return f"{figures.plural(batches, 'batch', 'es')} per step{audited}"
 
@@ -208,7 +209,7 @@ def live_line(standing: ProgressLine, width: int) -> Text:
         if standing.share is not None and cells >= BAR_CELLS // 2:
             halves = round(standing.share * cells * 2)
             full = "━" * (halves // 2) + "╸" * (halves % 2)
-            # The unfinished part of the bar is thinner, so it shows without colours too
+            # The unfinished part of the bar is drawn thinner, so that the two parts differ even without colours
             rest = "─" * (cells - len(full))
             line.append(f" {full}", style="not bold cyan").append(rest, style="not bold bright_black")
             break
@@ -247,7 +248,7 @@ def logged_values(values: Mapping[str, float | None]) -> list[str]:
 
 def result_line(summary: Summary, *more: str) -> str:
     """Returns ``done in 0:58 · loss 1.98 · waited 4 % of the time``, with ``more`` after the loss."""
-    seconds = figures.duration(summary.seconds)  # training time without start-up, to match the printed speed
+    seconds = figures.duration(summary.seconds)  # excludes start-up time, as the printed speed does
     parts = [f"done in {seconds}" if summary.status == "done" else f"{summary.status} after {seconds} of training"]
     if summary.loss is not None:
         parts.append(f"loss {figures.loss(summary.loss)}")
@@ -268,8 +269,8 @@ def result_line(summary: Summary, *more: str) -> str:
 
 
 def energy_line(summary: Summary) -> str:
-    """Returns the energy and the CPU time of a run: ``41 kJ by 2 processors, 12 J for 1,000 samples; ...``. Empty if
-    neither was measured."""
+    """Returns a line with the energy and the CPU time that a run used, in total and per 1,000 samples. Returns "" if
+    the CPU time was not measured."""
     if summary.cpu_s is None:
         return ""
     cpu = f"{figures.rate(summary.cpu_s)} CPU seconds"

@@ -91,7 +91,7 @@ def _run(order: CoordinatorOrder, opened: contextlib.ExitStack) -> int:
 
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         connect_s = 0.0
-        if len(order.hosts) > 1:  # torchrun runs on all hosts by now, so workers must connect soon
+        if len(order.hosts) > 1:  # torchrun has already started on every host, so a time limit for connecting is safe
             connect_s = job.return_timeout if order.restarts else _CONNECT_S
         door = Door(host, ports, order.job, order.starter, job.insecure, server_ports, connect_s)
 
@@ -126,8 +126,10 @@ def _run(order: CoordinatorOrder, opened: contextlib.ExitStack) -> int:
 
 
 def _other_nodes(order: CoordinatorOrder, job: Job) -> OtherNodes:
-    """Listens for the job's other nodes, which keep copies of its checkpoints, and sends the address to rank 0. With a
-    fixed ``--port``, uses the first port after the workers' and servers' ports."""
+    """Opens a port for the job's other nodes, which keep copies of the checkpoints, and sends its address to rank 0.
+
+    With a fixed ``--port``, uses the first port after the workers' and servers' ports.
+    """
     host = order.host if job.interface is None else own_address(job.interface).address
     port = job.port and job.port + job.places + len(job.servers_elsewhere)
     nodes = OtherNodes(order.job, host, port, None if job.insecure else job_key(os.environ), len(order.hosts) - 1)
@@ -190,7 +192,10 @@ def _server_only_hosts(servers_apart: bool, server_hosts: object) -> int:
 
 
 def _nobody_trains(hosts: Sequence[int], apart: int) -> UsageError:
-    """Returns the error if no host has workers. ``hosts``: processes per host. ``apart``: number of server hosts."""
+    """Returns the error for a run in which every host is reserved for parameter servers.
+
+    ``hosts``: the number of processes on each host. ``apart``: the number of reserved hosts.
+    """
     own = "own" if apart == 1 else f"own:{apart}"
     there = "the servers' host" if apart == 1 else "one host" if len(hosts) == 1 else f"{len(hosts)} hosts"
     return UsageError(

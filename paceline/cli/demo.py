@@ -1,9 +1,10 @@
 """``paceline demo``: trains an example, and prints the speedup over one process.
 
-``demo text``, and other demos with --compare, first train for a few steps with one process to measure its speed. From
-this speed, ``demo text`` computes a number of samples that takes half a minute on any machine, and it kills a worker in
-the middle (``demo_kill.py``). No speedup is printed if other programs were using the processors. ``demo columns``
-compares the accuracy of models instead of speeds.
+``demo text``, and other demos with --compare, first measure the speed of one process for a few steps. ``demo text``
+then chooses its number of samples so that it takes half a minute on any machine, and kills a worker halfway through
+(``demo_kill.py``). No speedup is printed if other programs were using the CPU.
+
+``demo columns`` compares the accuracy of models instead of speeds.
 """
 
 from __future__ import annotations
@@ -43,9 +44,9 @@ WORKERS = {"text": 2, "linear": 2, "digits": 2, "columns": 1}
 SCRIPTS = {"columns": "delays"}  # demos whose file in examples/ has another name
 TRIAL_STEPS, TRIAL_S = 25, 5.0  # the single-process baseline trains for at most this many steps or seconds
 WHOLE_S = 28.0  # planned duration of `paceline demo text`
-KILL_S = 2.0  # seconds of the demo's time budget that are lost when it kills a worker on purpose
+KILL_S = 2.0  # seconds of the demo's duration that are reserved for killing and replacing a worker
 BATCH = 16  # must equal batch_size in examples/text.py
-# Bounds on the length of `paceline demo text`; in fewer steps the loss hardly falls
+# Bounds on the length of `paceline demo text`. With fewer steps, the loss would hardly fall.
 FEWEST_STEPS, MOST_SAMPLES = 25, 25_600
 
 
@@ -114,7 +115,8 @@ class SpeedComparison:
             starts_s = max(took_s - progress.seconds, 0.0)
             samples = affordable(self._alone or 0.0, WHOLE_S - KILL_S - took_s - starts_s, self._job.workers)
             self._program = replace(self._program, args=("--samples", str(samples)))
-            if self._job.restarts and self._job.data != "served":  # else a killed worker would not be replaced
+            # The demo kills a worker only if the run can replace it
+            if self._job.restarts and self._job.data != "served":
                 self._killer = DemoKiller(self._job, samples, console)
 
     def run(self, job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
@@ -150,8 +152,8 @@ class SpeedComparison:
 
 
 def next_command(name: str) -> str:
-    """Returns the command to suggest after a demo. It works as typed: also outside the folder with the examples, and if
-    ``paceline`` is not in PATH, as after ``make demo``."""
+    """Returns the command to suggest after a demo. The command works from any folder, even if ``paceline`` is not in
+    PATH (as after ``make demo``)."""
     match name:
         case "text":
             arguments = "demo linear"
@@ -179,7 +181,7 @@ def affordable(samples_per_s: float, seconds: float, workers: int) -> int:
     return min(steps * each, max(MOST_SAMPLES, FEWEST_STEPS * each))
 
 
-_FIRST = (  # (name of the training, value of --apart for paceline, arguments for examples/delays.py)
+_FIRST = (  # (label, table that a separate process reads (--apart), arguments for examples/delays.py)
     ("the airline alone", None, ("--without", "weather", "airport")),
     ("with the weather", "weather", ("--without", "airport")),
     ("all tables in one process", None, ()),

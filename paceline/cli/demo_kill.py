@@ -1,4 +1,5 @@
-"""Kills a worker in the middle of ``paceline demo``, and reports whether every sample was still trained on once."""
+"""Kills a worker halfway through ``paceline demo``, and reports whether training still used each sample exactly
+once."""
 
 from __future__ import annotations
 
@@ -50,7 +51,8 @@ class DemoKiller:
             os.kill(pid, signal.SIGKILL)
 
     def told(self) -> list[str]:
-        """Returns lines for the end of the run: the steps without the killed worker, and the number of samples."""
+        """Returns the lines to print after the run: how many steps ran without the killed worker, and how many samples
+        were trained on."""
         if not self._killed_at:
             return []
         killed = f"worker {RANK} was killed after step {self._killed_at}"

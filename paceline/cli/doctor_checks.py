@@ -35,10 +35,10 @@ from paceline.protocol.hosts.link_session import Peer
 OK, ADVICE, TROUBLE = "ok", "advice", "trouble"
 _JOB = "doctor"
 _PIECE_BYTES = 2**20
-_PIECES = 64  # number of blocks sent in each direction to measure the bandwidth
+_PIECES = 64  # number of 1 MiB messages sent in each direction to measure the bandwidth
 _PINGS = 100
 _FAST_MB_S = 60.0  # below this bandwidth in MB/s (about 0.5 Gbit/s), users are advised to compress gradients
-_GRADIENTS_MB = 40.0  # float32 gradients of 10 million parameters, the example in the bandwidth advice
+_GRADIENTS_MB = 40.0  # gradient size in MB that the bandwidth advice assumes: 10 million float32 parameters
 _ANSWER_S = 30.0
 _BATCHES_BYTES = 10**9  # size of /dev/shm that is enough for most DataLoaders
 
@@ -280,7 +280,7 @@ class Station:
             self._ask(link, Probe(_PIECES), _PIECES)
             back_s = time.perf_counter() - began_s
             began_s = time.perf_counter()
-            # Both directions at once, as in an all-reduce: each block is answered with a block
+            # Measures both directions at once, as in an all-reduce: the peer answers each 1 MiB message with 1 MiB
             for _ in range(_PIECES):
                 link.send(Probe(1), self._memory)
             self._take(2 * _PIECES)

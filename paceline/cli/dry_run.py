@@ -22,8 +22,8 @@ ALWAYS = ("workers", "pace", "threads")  # options that are shown even if they h
 
 
 def dry_run(job: Job, program: Script, settings: RunOptions, show: ShowFlags) -> int:
-    """Prints a run's options, processes, directory and, with --layout, its memory, without training. Returns the exit
-    code."""
+    """Prints a run's options, processes and directory without training. With --layout, also prints a memory estimate.
+    Returns the exit code."""
     ours = _screen_with_notes(show)
     answer: dict[str, Any] = {"status": "dry-run", "script": str(program.path), "args": program.args}
     answer |= {"job": _with_old_names(_values(job)), "sources": _with_old_names(settings.sources)}
@@ -118,8 +118,10 @@ def effective(job: Job, option: str) -> str:
 
 
 def _threads_by_host(hosts: Sequence[str]) -> str:
-    """Describes how many threads each worker gets: ``2 on localhost, 1/4 of its cores on desktop``. Does not connect to
-    other hosts, so their numbers of cores are unknown."""
+    """Describes how many threads each worker gets: ``2 on localhost, 1/4 of its cores on desktop``.
+
+    For remote hosts it gives a fraction, because it does not connect to them to count their cores.
+    """
     here, texts = names_of_this_machine(), []
     for host in dict.fromkeys(hosts):
         count = hosts.count(host)

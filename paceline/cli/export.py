@@ -1,6 +1,7 @@
 """``paceline export``: writes a job for SLURM or Kubernetes, in which torchrun or Ray starts the workers.
 
-The exported text does not contain the key that encrypts connections, only how to create it or the name of its Secret.
+The output never contains the key that encrypts connections. It only says how to create the key, or names the Kubernetes
+Secret that holds it.
 """
 
 from __future__ import annotations
@@ -27,15 +28,15 @@ from paceline.network.job_key import FILE_VARIABLE, KEY_BYTES, VARIABLE
 
 KINDS = ("trainjob", "rayjob")
 _PORT = 29500  # torchrun's port in Kubernetes
-_SLURM_PORTS = range(20000, 30000)  # torchrun's port, chosen by the job's ID: two jobs may share a node
-_SAVES_S = 120  # a SLURM job saves a checkpoint this long before its time limit
+_SLURM_PORTS = range(20000, 30000)  # the job's ID selects torchrun's port from this range: jobs may share a node
+_SAVES_S = 120  # a SLURM job saves a checkpoint this many seconds before its time limit
 _LONGEST_NAME = 40  # limit on the length of a job's name; Kubernetes operators for Ray and torchrun accept 47
 _RAY_TOKENS = (2, 52)  # the first version of Ray that supports access tokens; Ray 2.61 requires them by default
-_KEY = "job.key"  # name of the key file, and of the key in the Secret's data
+_KEY = "job.key"  # file name of the encryption key, also its entry's name in the Kubernetes Secret
 _SET_BY_LAUNCHER = ("workers", "engine", "ray_address")  # options that torchrun or Ray sets in the exported job
 _ONLY_RAY = ("max_workers", "gpus")  # options that only a RayJob uses: torchrun ignores them
-_RUNS = "/runs"  # where the pods of a TrainJob mount the volume for their runs
-# Wrapper command that runs torchrun in a pod, and ends it if the job's first pod was replaced
+_RUNS = "/runs"  # path at which a TrainJob's pods mount the volume that holds the run directories
+# Wrapper that runs torchrun in a pod, and exits if the first pod, which hosts the rendezvous, was replaced
 _POD = ("python3", "-m", "paceline.hosts.starters.pod")
 _GPU = "nvidia.com/gpu"
 _CONTROL = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufeff]")
@@ -157,8 +158,8 @@ fi
 """
 
 
-# Comment for the exported manifest, on restarts. A Kubeflow TrainJob cannot set its restart policy, so the defaults
-# apply: OnFailure (from JobSet) and a backoffLimit of 6 (from Job).
+# Text that explains restarts in the exported manifest. A Kubeflow TrainJob cannot set its restart policy, so the
+# defaults apply: OnFailure (from JobSet) and a backoffLimit of 6 (from Job).
 _RESTARTS = f"""Kubernetes replaces a lost pod and restarts containers that fail. The run continues from the newest
 # checkpoint in {_RUNS}, of which the first two pods have a copy each. The job fails at the 6th restart, counted over
 # all containers. For more restarts, set backoffLimit in the runtime torch-distributed.
@@ -193,8 +194,8 @@ _VOLUMES = f"""
 def train_job(job: Job, command: Sequence[str], given: Sequence[str], nodes: int, image: str) -> str:
     """Returns the manifest of a TrainJob for Kubeflow's Trainer, which runs torchrun on every node. Raises UsageError.
 
-    With ``--server-hosts own:N``, N additional nodes run parameter servers. Kubeflow starts as many processes on these
-    nodes as on the workers' nodes. Processes without a server do nothing.
+    With ``--server-hosts own:N``, N additional nodes run parameter servers. Kubeflow starts the same number of
+    processes on every node, so the surplus processes on these nodes stay idle.
     """
     ranks = job.processes // nodes
     if job.server_hosts > 1 and ranks < _processes_for_servers(job):
@@ -286,7 +287,8 @@ def _escaped(char: str) -> str:
 
 
 def _resources(cpus: int, gpus: int) -> dict[str, Any]:
-    """Returns the ``resources`` of a Kubernetes container. GPUs need no request: Kubernetes uses the limit."""
+    """Returns the ``resources`` of a Kubernetes container. GPUs appear only under ``limits``, which Kubernetes also
+    uses as the request."""
     return {"requests": {"cpu": str(cpus)}} | ({"limits": {_GPU: str(gpus)}} if gpus else {})
 
 

@@ -44,7 +44,7 @@ def follow(directory: Path, watch: Callable[[Record], None]) -> Summary:
             with suppress(msgspec.DecodeError, UnicodeDecodeError):
                 records.append(_METRICS.decode(line))
         for record in sorted(records, key=lambda record: record.time_s):
-            # Of the records written before we attached, only epochs and metrics are replayed, for the progress line
+            # Skips records written before we attached, except epochs and metrics, which the progress line needs
             if not is_first or isinstance(record, Epoch | Metric):
                 watch(record)
         if printed := text.decode(output.read()):
@@ -62,8 +62,10 @@ def follow(directory: Path, watch: Callable[[Record], None]) -> Summary:
 
 
 def follow_to_end(directory: Path, watch: Callable[[Record], None]) -> Summary:
-    """Watches a run until it ends, after another machine has taken over as its coordinator from this ``paceline run``.
-    Unlike in ``follow``, Ctrl-C stops the run, and a failed or stopped run raises an error."""
+    """Watches a run until it ends. ``paceline run`` calls this after another machine has taken over as coordinator.
+
+    Unlike in ``follow``, Ctrl-C stops the run, and a failed or stopped run raises an error.
+    """
 
     def stop(number: int, frame: object) -> None:
         signal.signal(number, signal.default_int_handler)  # a second Ctrl-C only ends this process
@@ -80,10 +82,10 @@ def follow_to_end(directory: Path, watch: Callable[[Record], None]) -> Summary:
 
 
 def ask_to_stop(directory: Path) -> None:
-    """Asks a run to stop, as Ctrl-C does. The request goes to this machine's agent process (with ``--hosts``), else to
-    the run's launcher. Raises UsageError if the run is over, and HostError."""
+    """Asks a run to stop, as Ctrl-C does. Sends the request to the run's launcher or, with ``--hosts``, to the agent
+    process that starts this machine's workers. Raises UsageError if the run is over; may also raise HostError."""
     for folder in hand_folders(directory):
-        with suppress(UsageError):  # in a shared directory, this folder may belong to another machine
+        with suppress(UsageError):  # on a shared file system, this may be the folder of another machine's agent
             ask(folder, messages.Interrupt(1))
             return
     ask(directory, messages.Interrupt(1))

@@ -1,5 +1,5 @@
-"""``paceline join``: joins another data owner's run, for vertical federated learning. This machine's data table is
-never sent."""
+"""``paceline join``: adds this machine to a vertical federated learning run that another data owner has started. This
+machine's data table is never sent."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def join_run(arguments: Sequence[str], flags: Flags) -> NoReturn:
         tell=say,
     )
     take_role(seat)
-    seed_all(seat.seed)  # the other data owner cannot guess this seed, nor compute our initial weights
+    seed_all(seat.seed)  # the other data owner cannot guess this seed, and so cannot compute our initial weights
     try:
         main_module.run(script, tuple(args))
     except SystemExit as end:

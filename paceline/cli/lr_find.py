@@ -23,9 +23,9 @@ from paceline.report.plots import rates_plot
 from paceline.run.run_here import run_here
 
 STEPS = 150
-_NEAR = 0.04  # each loss is smoothed with its neighbours: this fraction of all steps on either side
+_NEAR = 0.04  # radius of the moving average that smooths the losses, as a fraction of all steps
 _RISEN = 4.0  # the learning-rate sweep ends when the loss exceeds its minimum by this factor
-_FALLEN = 0.97  # a rate is suggested only if the loss falls below this fraction of the first loss
+_FALLEN = 0.97  # a learning rate is suggested only if the loss falls below this fraction of the first loss
 
 
 class _TrialOver(Exception):
@@ -70,7 +70,8 @@ def averaged(losses: Sequence[float]) -> list[float]:
 
 
 def suggested(rates: Sequence[float], losses: Sequence[float]) -> float | None:
-    """Returns a tenth of the rate at which the loss was lowest, to one digit; None if the loss has not fallen."""
+    """Returns a tenth of the learning rate with the lowest smoothed loss, rounded to one significant digit. Returns
+    None if the loss did not fall."""
     smooth = averaged(losses)
     lowest = min(range(len(smooth)), key=smooth.__getitem__)
     return float(f"{rates[lowest] / 10:.0e}") if smooth[lowest] < _FALLEN * smooth[0] else None

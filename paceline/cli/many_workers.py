@@ -65,7 +65,7 @@ def simulate(steps: MeasuredSteps, pace: Pace, cluster: Cluster, seed: int = 0) 
     workers, samples = cluster.workers, steps.batch * pace.local_steps
     ideal = float(workers * steps.batch / (steps.computing_s.mean() + steps.exchanging_s))
     between_s = _seconds_between_exchanges(steps, pace, cluster, np.random.default_rng([seed, workers]))
-    # Also used for async: sending a gradient and receiving parameters takes about as long as an all-reduce
+    # The all-reduce time also approximates async mode, where a worker sends a gradient and receives parameters
     sent_s = all_reduce_s(workers, cluster.link_s)
     if pace.averages_parameters:
         sent_s *= workers  # all workers upload, then download, through the central machine's single link
@@ -97,7 +97,7 @@ def _seconds_between_exchanges(
         return np.tile(slower.sum(0) * float(spent_s.mean()), turns)[:workers]
     place = random.integers(count, size=slower.shape)
     now = begun = np.zeros(cores)
-    # Times at which the slowest worker finished each of the latest steps
+    # For each recent step, the time at which the slowest worker finished it
     all_done = deque([0.0] * (bound + 1), maxlen=bound + 1)
     fill = 4 * bound  # warm-up steps, in which the fast workers reach the staleness bound; they are not timed
     for step in range(fill + count):

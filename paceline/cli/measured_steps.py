@@ -21,16 +21,16 @@ from paceline.report.series import read_series
 MOST_STEPS = 2000
 FEWEST_STEPS = 20
 _LATEST = 50  # how many of the newest runs are searched for runs of the same script
-_ALIKE = 1.1  # largest accepted ratio of two runs' mean batch sizes; above 1, as an epoch's last batch is smaller
+_ALIKE = 1.1  # two runs are comparable if their mean batch sizes differ by at most this factor (last batches vary)
 _USUAL = {"engine": "local", "servers": 0, "layout": "none", "balance": False, "slow": None, "batches_per_step": None}
 
 
 class MeasuredRun(NamedTuple):
     """The measurements of one real run.
 
-    ``cluster``: its number of workers and of the cores that they shared. ``batch``: one worker's samples per step.
-    ``steps``: the step times that a worker would have on cores of its own. They can be derived only for a ``sync`` run
-    with 1 or 2 workers, because metrics.jsonl has only means over workers; else ``steps`` is None.
+    ``cluster``: the numbers of workers and cores. ``batch``: one worker's samples per step. ``steps``: a worker's step
+    times, corrected as if it shared no core with other workers. ``steps`` is None unless the run is ``sync`` with 1 or
+    2 workers, because metrics.jsonl has only means over all workers.
     """
 
     files: RunFiles
@@ -43,8 +43,8 @@ class MeasuredRun(NamedTuple):
 
 
 def newest_alike(runs: Sequence[RunFiles]) -> list[RunFiles]:
-    """Returns the newest run and, for each other number of workers, the newest ``sync`` run of the same script.
-    ``runs`` must be sorted oldest first."""
+    """Returns the newest run, plus the same script's newest ``sync`` run for every different worker count. ``runs``
+    must be sorted oldest first."""
     found, wanted = dict[int, RunFiles](), None
     for run in reversed(runs[-_LATEST:]):
         with suppress(PacelineError):
@@ -105,7 +105,7 @@ def _read(run: RunFiles, settings: Mapping[str, object], fix: str) -> MeasuredRu
     cores = int(run.info.machines[0]["cores"]) if run.info.machines else workers
     threads = settings.get("threads")
     threads = threads if isinstance(threads, int) else max(1, cores // workers)
-    cores = max(cores // threads, 1)  # now the number of workers that can compute at once, at one core per thread
+    cores = max(cores // threads, 1)  # from here on, ``cores`` is how many workers can compute at the same time
     turns, batch = math.ceil(workers / cores), float(samples.mean()) / workers
     steps = None
     if workers <= 2 and str(pace) == "sync":

@@ -81,7 +81,7 @@ JOB_OPTIONS: OptionTable = {
         "those of one process (sync) [default: off]",
         "--batches-per-step V": "make each step of V batches, whichever workers compute them: the weights have the "
         "same bits with any number of workers (sync) [default: one batch of each worker]",
-        "--audit SHARE": "in this share of the steps, let a second worker compute a batch again, and name a worker "
+        "--audit SHARE": "in this fraction of the steps, let a second worker compute a batch again, and name a worker "
         "that computes wrongly: 0.01 (sync) [default: 0]",
         "--check-first-step HOW": "if several workers will not train as one process: warn, error (end the run) or off "
         "[default: warn]",

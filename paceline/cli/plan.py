@@ -104,7 +104,7 @@ def plan(
         say(f"      every way has {same} in a process, so all give the same result")
     while to_try:
         way = measured(to_try.pop(0), program, engine)
-        if way.others:  # other programs disturbed the benchmark: repeat it, as they may have stopped
+        if way.others:  # other programs were using the CPU: repeat the benchmark, in case they have finished
             way = measured(way, program, engine)
         # An impossible speedup: the baseline probably ran with a cold file cache, so measure it again
         elif found and is_wrong(way, found[0], cores):
@@ -161,7 +161,7 @@ def as_json(way: TrainingWay) -> dict[str, object]:
 def command_of(best: TrainingWay, arguments: Sequence[str], flags: Flags, settings: RunOptions) -> str:
     """Returns the ``paceline run`` command for the configuration ``best``, with the options that the user has given.
 
-    Even for one process, the command is not ``python train.py``. That would be slower than the benchmark, because
+    Never suggests plain ``python train.py``, even for one process. It would be slower than the benchmark, because
     paceline's workers configure malloc to reuse freed memory.
     """
     kept = {name: value for name, value in flags.items() if name not in (*SWITCHES, *ALL, "peer")}
@@ -176,9 +176,9 @@ def options_of(best: TrainingWay, settings: RunOptions) -> dict[str, object]:
     threads = None if job.threads == replace(job, threads=None).threads_at_home(cores, job.workers) else job.threads
     options: dict[str, object] = {"workers": job.workers, "threads": threads}
     for name, usual in (("servers", "0"), ("pace", "sync"), ("layout", "none")):
-        # True if an environment variable or config file sets the option, so that a flag must override it
+        # True if an environment variable or config file sets the option; the command then needs a flag to override it
         is_set = settings.sources[name] not in ("default", flag(name))
         options[name] = value if (value := str(getattr(job, name))) != usual or is_set else None
-    if job.batches_per_step:  # set explicitly: with --audit, it would default to the number of workers
+    if job.batches_per_step:  # always pass this option: with --audit, its default depends on the number of workers
         options["batches_per_step"] = job.batches_per_step
     return options | {"split_batches": job.split_batches or None}

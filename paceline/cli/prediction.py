@@ -6,8 +6,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 _FORWARD = 1 / 3  # the forward pass's fraction of the compute time; the backward pass takes about twice as long
-# By chance, the slower of two equal machines computes this many times as long in a step as the average (measured by
-# benchmarks/second_machine.py)
+# Compute time of the slower of two identical machines in a step, relative to their mean. The cause is random jitter
+# (measured by benchmarks/second_machine.py).
 _SLOWER = 1.15
 
 

@@ -13,16 +13,17 @@ from dataclasses import dataclass, field
 from paceline.config import Job
 from paceline.events import Epoch, Metric, is_after_epoch
 
-WINDOW_S = 8.0  # the progress line shows the mean speed over this time
-WARM_UP_STEPS = 5  # number of slow first steps, in which memory is first used and code is compiled
+WINDOW_S = 8.0  # the progress line shows the mean speed of the last WINDOW_S seconds
+WARM_UP_STEPS = 5  # number of first steps that count as warm-up: they allocate memory and compile code
 KEEP_LOSS = 0.95  # decay of the loss's exponential moving average, which the progress line shows
 
 
 @dataclass(frozen=True)
 class ProgressLine:
-    """The content of the progress line. ``done`` and ``total`` count the steps of ``label``, such as "epoch 2/5".
+    """The content of the progress line.
 
-    ``left_s`` is the time until the run ends, or until the epoch ends if ``is_of_epoch``.
+    ``label`` names what the bar measures, such as "epoch 2/5"; ``done`` and ``total`` are its finished and total steps.
+    ``left_s``: the seconds until the run ends, or until the epoch ends if ``is_of_epoch``.
     """
 
     label: str
@@ -49,7 +50,8 @@ class RunProgress:
         self.parameters = 0  # total number of parameters of the models that the script passed to ``run.wrap``
         self._epoch, self._done = 1, 0
         self._epoch_steps: int | None = None
-        # Samples of this epoch that were trained on before a resume; 0 once they are added to ``_done`` as steps
+        # Number of this epoch's samples that were trained on before the run resumed. Reset to 0 once they are counted
+        # as finished steps.
         self._samples_done = 0
         self._time_s, self._step, self._samples, self._bytes = 0.0, 0, 0, 0
         self._loss, self._weight = 0.0, 0.0
@@ -76,7 +78,8 @@ class RunProgress:
             self._first_s = metric.time_s
             self._step = max(metric.step - self._steps_per_record, 0)  # above 0 if the run continues from a checkpoint
         self._done += metric.step - self._step
-        # Converts samples from before the resume to steps of the current size: the number of workers may have changed.
+        # Converts the samples from before the resume into steps. Uses the current number of samples per step, because
+        # the number of workers may have changed.
         if self._samples_done and metric.samples:
             self._done += round(self._samples_done / metric.samples * (metric.step - self._step))
             self._samples_done = 0

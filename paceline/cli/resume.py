@@ -58,8 +58,8 @@ def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Sum
 def checkpoint_of_variable(environment: Mapping[str, str], script: Path, folder: Path) -> Loaded | None:
     """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run.
 
-    The variable is the name of a run in ``folder``, or ``last``: the newest run of this script that has a checkpoint or
-    is done. If it is done, ``last`` starts a new run. Raises UsageError, ConfigError.
+    The variable is the name of a run in ``folder``, or ``last``. ``last`` selects this script's newest run that has a
+    checkpoint or has finished; if that run has finished, a new run starts. Raises UsageError, ConfigError.
     """
     wanted = environment.get(VARIABLE)
     if not wanted:

@@ -38,7 +38,7 @@ from paceline.run.run_here import run_here
 
 ONLY_SEVERAL_MACHINES = ("ray_address", "gpus", "interface", "port", "standby", "insecure", "codec", "return_timeout")
 
-MEASURED_S = 120.0  # the longest time that a measurement may take
+MEASURED_S = 120.0  # time limit of a speed measurement, in seconds
 
 
 class Engine(Protocol):
@@ -54,7 +54,8 @@ class _TimeOver(Exception):
 
 
 def measure(job: Job, program: Script, engine: Engine, limit_s: Callable[[RunProgress], float]) -> RunProgress:
-    """Trains for ``limit_s(progress)`` seconds after the first step. Returns the progress, with the mean speed.
+    """Measures a script's speed: trains for ``limit_s(progress)`` seconds after the first step, and returns the
+    progress, which has the mean speed.
 
     Stops after MEASURED_S in any case, since a script may never take a step. Must be called in the main thread.
     """
@@ -84,8 +85,8 @@ def measure(job: Job, program: Script, engine: Engine, limit_s: Callable[[RunPro
 class ResultExtras:
     """Extra output for the end of a run.
 
-    ``parts`` are added to the printed result line, and ``keys`` to the output of ``--json``. ``why`` explains a low
-    speed on the next line: "" omits that line, and None derives it from the run's summary.
+    ``parts``: items to add to the printed result line. ``keys``: entries to add to the output of ``--json``. ``why``: a
+    line that explains why training was slow; "" prints no such line, and None derives it from the run's summary.
     """
 
     parts: tuple[str, ...] = ()

@@ -100,7 +100,7 @@ def explained(error: PacelineError, program: Script) -> PacelineError:
 
 
 def _option_of_ours(program: Script, words: Collection[str] = ()) -> str:
-    """Returns the script's first argument that is an option of paceline, or "". Ignores options in ``words``."""
+    """Returns the script's first argument that is an option of paceline, or "". ``words``: option names to ignore."""
     known = {flag(option) for option in (*OPTIONS, *SWITCHES) if flag(option)[2:] not in words}
     return next((name for arg in program.args if (name := arg.partition("=")[0]) in known), "")
 

@@ -1,4 +1,4 @@
-"""``paceline simulate``: estimates the speed of many workers from the steps that runs with a few have measured."""
+"""``paceline simulate``: estimates the speed with many workers from step times measured with a few workers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from paceline.report.run_directories import count_parameters, find_run, list_run
 
 WORKERS = "10,100,1000,10000"
 MOST_WORKERS = 100_000
-FARTHEST = 0.2  # largest relative difference between a simulated and a measured speed that is accepted
+FARTHEST = 0.2  # the simulated speed may differ from the measured speed by at most this fraction
 NOT_TRUSTED = "simulated speeds are more than 20 % off, so larger numbers cannot be trusted, and are not shown"
 _BITS = {"mbit": 1e6, "gbit": 1e9}
 
@@ -84,7 +84,7 @@ def _notes(runs: Sequence[MeasuredRun], most: int) -> list[str]:
 
 
 def _slow(text: str) -> tuple[float, float]:
-    """Returns ``(0.02, 3.0)`` for ``2%:3x``. Raises UsageError."""
+    """Parses a straggler setting into (fraction of workers, slowdown): ``2%:3x`` -> (0.02, 3.0). Raises UsageError."""
     found = re.fullmatch(r"(\d+(?:\.\d+)?)%:(\d+(?:\.\d+)?)x?", text.strip())
     share, times = map(float, found.groups()) if found else (-1.0, 0.0)
     if not (0 <= share <= 100 and 1 <= times <= 1000):
@@ -94,7 +94,7 @@ def _slow(text: str) -> tuple[float, float]:
 
 
 def _bytes_per_s(text: str) -> float:
-    """Returns the bytes a second of a rate such as ``10gbit``. Raises UsageError."""
+    """Converts a bandwidth such as ``10gbit`` to bytes per second. Raises UsageError."""
     found = re.fullmatch(r"(\d+(?:\.\d+)?)([mg]bit)", text.strip().lower())
     if found is None or not float(found[1]):
         raise UsageError(f"--rate is {text!r}; it must be a speed in mbit or gbit", options={"rate": "10gbit"})

@@ -1,4 +1,4 @@
-"""Keeps standard output and error usable as long as a training runs, even if nobody reads them any more."""
+"""Keeps a closed stdout or stderr, such as a broken pipe, from crashing the training."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import io
 import os
 import sys
 
-_GONE = (errno.EPIPE, errno.EIO)  # the reader of a pipe has ended, as after `| head`, or the terminal was closed
+_GONE = (errno.EPIPE, errno.EIO)  # write errors after a pipe's reader exits (`| head`) or the terminal closes
 
 
 class SilentStream(io.TextIOWrapper):

@@ -18,10 +18,10 @@ from paceline.errors import ConfigError, Interrupted, PacelineError
 from paceline.layouts.process_memory import peak_below
 
 TRIAL_S = 3.0  # seconds for which each configuration is benchmarked
-LONGEST_S = 30.0  # seconds to keep training if the script is too slow to finish its warm-up steps in the usual time
+LONGEST_S = 30.0  # a benchmark is extended up to this many seconds while the script is still in its warm-up steps
 START_S = 4.0  # rough time until a script's first step
 _LOOK_S = 0.5  # seconds between two readings of CPU time and energy
-_LEAST_S = 1.0  # over fewer seconds than this, CPU time and energy are too noisy to report
+_LEAST_S = 1.0  # CPU time and energy are reported only if measured for this many seconds; less is too noisy
 
 
 class _Look(NamedTuple):

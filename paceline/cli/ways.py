@@ -13,8 +13,8 @@ from paceline.errors import ConfigError, PacelineError
 from paceline.paces import MAX_WORKERS, Async, Sync
 
 CLEAR_GAIN = 1.1  # recommend more processes only for at least this speedup
-STALE_GAIN = 1.2  # recommend async instead of sync only from this speedup on: stale gradients slow down learning
-LARGEST_GAIN = 1.2  # a speedup over one thread of more than this factor per core must be a measurement error
+STALE_GAIN = 1.2  # recommend async over sync only for at least this speedup: stale gradients slow down learning
+LARGEST_GAIN = 1.2  # a speedup over one thread above LARGEST_GAIN * cores must be a measurement error
 ALL = ("workers", "servers", "pace", "layout", "threads", "split_batches")  # the options that `paceline plan` chooses
 MOST_STAGES = 4  # the most pipeline stages to try: few models split evenly into more
 _NO_MEMORY = re.compile(r"out of memory|MemoryError|allocate memory|memory runs out", re.IGNORECASE)
@@ -32,7 +32,7 @@ class TrainingWay:
     cpu_s: float | None = None  # CPU seconds per 1,000 samples
     energy_j: float | None = None  # joules per 1,000 samples; None if the machine does not report energy
     step: MeasuredStep | None = None
-    others: float = 0.0  # number of cores that other programs used, 0 if they did not slow down the trial
+    others: float = 0.0  # cores that other programs used during the benchmark; 0 if they did not slow it down
     failure: PacelineError | None = None
 
     @property
@@ -46,10 +46,10 @@ class TrainingWay:
 
 
 def first_ways(job: Job, cores: int, options: Collection[str] = ALL) -> list[TrainingWay]:
-    """Returns the configurations to benchmark first: one process with one thread, and one with a thread per core.
+    """Returns the configurations to benchmark first: a single process with one thread, and with one thread per core.
 
-    ``options`` names the settings that may vary. If it lacks "workers", returns the synchronization modes to try with
-    the job's number of workers instead.
+    ``options`` names the settings that may vary. If "workers" is not among them, returns instead one configuration per
+    synchronization mode, each with the job's number of workers.
     """
     plain = replace(
         job, audit=0.0, workers=1, servers=0, max_workers=None, max_servers=None, min_workers=None, pace=Sync(),
@@ -94,8 +94,10 @@ def with_several(
 def with_same_result(
     alone: TrainingWay, audit: float, most: int, free_bytes: int, options: Collection[str] = ALL
 ) -> list[TrainingWay]:
-    """Returns the multi-process configurations to benchmark with ``--batches-per-step``. They differ only in their
-    numbers of workers and servers, so all train the same weights."""
+    """Returns the multi-process configurations to benchmark with ``--batches-per-step``.
+
+    They differ only in their numbers of workers and servers, so all produce identical model weights.
+    """
     if alone.job.batches_per_step == 1 and not audit:
         return []
     most = min(most, alone.job.batches_per_step or most)
@@ -111,7 +113,8 @@ def _paces(job: Job) -> list[TrainingWay]:
 
 
 def is_wrong(way: TrainingWay, first: TrainingWay, cores: int) -> bool:
-    """True if other programs have disturbed the trial, or if the speedup over ``first`` (one thread) is impossible."""
+    """True if a benchmark is unreliable: other programs slowed it down, or its speedup over the single-thread benchmark
+    ``first`` is impossibly high."""
     return way.others > 0 or (first.speed > 0 and way.speed > LARGEST_GAIN * cores * first.speed)
 
 

@@ -3,8 +3,8 @@
     scales of all blocks, float32 | integers of the first block | of the second ...
 
 int8 and int4 quantize uniformly up to the block's largest magnitude. int2 stores the sign, and whether the magnitude is
-small or large: 0.65 or 3.2 times the block's mean magnitude. Levels chosen for normally distributed values raised the
-loss three times as much (docs/design/gradient-exchange.md).
+small or large: 0.65 or 3.2 times the block's mean magnitude. Quantization levels made for a normal distribution hurt
+the loss three times as much as these (docs/design/gradient-exchange.md).
 """
 
 from __future__ import annotations

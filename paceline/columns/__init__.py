@@ -1,1 +1,1 @@
-"""Trains on data whose columns are in several tables, each in a process of its own. Rows are matched by keys."""
+"""Trains on features that are spread over several tables, each in its own process. Rows are joined by key."""

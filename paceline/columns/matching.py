@@ -45,7 +45,7 @@ def match_values(mine: Distinct, theirs: Distinct, column: str, name: str) -> Ma
     for reading, read in _readings(mine, theirs):
         left, here = np.flatnonzero(places < 0), read(mine)
         if read in (_as_numbers, _as_times) and all(isinstance(here[at], str) for at in left.tolist()):
-            continue  # skips the slow conversion of the other table: no unmatched value is a number or a time
+            continue  # no unmatched value is a number or a time, so skips the slow conversion of the other table
         position = {value: at for at, value in enumerate(read(theirs))}
         if len(position) < len(theirs.values):
             continue

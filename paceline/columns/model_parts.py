@@ -1,9 +1,8 @@
-"""Saves and loads the parameters that a data owner trains for its own table while it takes part in a run that somebody
-else has started.
+"""Saves and loads the sub-model that a data owner trains on its own table, as part of somebody else's run.
 
-The weights that the run saves do not contain these parameters, only the ID of their safetensors file (``mark``, a keyed
-hash of the content). Each file is named after the run and the ID. The data owner cannot know which saved weights still
-refer to a file, so it deletes a file only if no run has used the file for a year.
+The run's weights file does not contain the sub-model's parameters, only the ID of their safetensors file (``mark``, a
+keyed hash of the content). Each file is named after the run and the ID. The data owner cannot know which of its files
+are still referred to, so it deletes a file only if no run has used the file for a year.
 """
 
 from __future__ import annotations

@@ -51,9 +51,11 @@ class Party:
         folder: Path,  # where this process saves its state
         *,
         seed: int = 0,  # seeds dropout and other random operations in forward passes
-        secret: bytes = b"",  # key for row IDs and file IDs; empty if table and workers have the same owner
+        # Secret key that row IDs and file IDs are derived from; empty if table and workers have one owner.
+        secret: bytes = b"",
         start_s: float = 0.0,  # seconds that this process took to read the table and build the sub-model
-        rebuild: Callable[[Sequence[SavedScaling]], Columns] | None = None,  # rebuilds the module with given scalings
+        # Rebuilds the module with a given column normalization.
+        rebuild: Callable[[Sequence[SavedScaling]], Columns] | None = None,
     ) -> None:
         self.name, self._folder = name, folder
         self._seed, self._secret, self.is_private, self.start_s = seed, secret, bool(secret), start_s
@@ -78,8 +80,8 @@ class Party:
         self._modules = [module for _, module in columns.named_modules()]
 
     def _scale_by(self, scalings: Sequence[SavedScaling]) -> None:
-        """Rebuilds the sub-model and its optimizer if ``scalings``, the column normalization that saved parameters were
-        trained with, differs from the current normalization."""
+        """Rebuilds the sub-model and its optimizer if the table's columns are now normalized differently than when the
+        saved parameters were trained. ``scalings``: the normalization in that earlier training."""
         if not scalings or scalings == self._columns.scalings or self._rebuild is None:
             return
         self._use(self._rebuild(scalings))
@@ -136,7 +138,7 @@ class Party:
 
     def can(self, note: TensorNote, first: Mapping[int, TensorNote]) -> bool:
         """True if the message ``note`` can be handled now. A message waits until the optimizer step that precedes it is
-        done. A request for the gradient norm also waits until all live workers of the step have sent theirs.
+        done. A request for the gradient norm also waits until all live workers of the step have requested the norm.
 
         ``first``: worker's rank -> its oldest message that is not yet handled.
         """
@@ -201,8 +203,8 @@ class Party:
         return None, []
 
     def _numbered(self, places: Tensor) -> Tensor:
-        """Converts row positions to the row IDs that workers see. The IDs are shuffled if the table belongs to another
-        data owner than the workers; otherwise they equal the positions."""
+        """Converts row positions to the row IDs that workers see. The IDs equal the positions, but are shuffled if the
+        table and the workers have different owners."""
         return places if self._numbers is None else self._numbers.numbers_of(places)
 
     # --- forward and backward pass ---
@@ -232,7 +234,7 @@ class Party:
         self._settings[worker] = told.settings or self._settings.get(worker, b"")
         activations = self._computed.get((worker, told.call))
         if activations is None:
-            return  # a crashed predecessor of this process ran the forward pass, and has applied this gradient
+            return  # the crashed process that this one replaces has already applied this gradient
         parameters = list(self._parameters.values())
         before = self._gradients.get(worker) or [None] * len(parameters)
         for parameter, kept, is_fresh in zip(parameters, before, note.fresh, strict=True):

@@ -81,7 +81,8 @@ class RemoteColumns(_RemoteModule):
         self.settings: optimizers.Settings | None = None  # tracks the hyperparameters of this module's optimizer
         self._batch: list[Any] = []
         self._place: int | None = None  # index of this module's input among the tensors of a batch
-        self._last: tuple[party_orders.Compute, bool] | None = None  # last forward pass: (mode flags, needs gradients)
+        # The last forward pass's train/autocast flags, and whether it needed gradients.
+        self._last: tuple[party_orders.Compute, bool] | None = None
         self._early: _Early | None = None
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
@@ -203,7 +204,7 @@ class RemoteColumns(_RemoteModule):
 
 class _PrivateHome(TensorHome):
     """Handle to a tensor that lives in another data owner's process and cannot be read. That process saves the tensor
-    itself; the run's checkpoints contain only the step number of the saved state."""
+    itself; the run's checkpoints record only the step at which it was saved."""
 
     stages: PartyConnection
 
@@ -225,8 +226,9 @@ class _PrivateHome(TensorHome):
 
 
 class PartHome(_PrivateHome):
-    """Represents another data owner's parameters in a ``state_dict``, as one tensor with the ID of the file that holds
-    them. Reading the tensor makes the owner's process save that file; writing the tensor makes it load the file."""
+    """Stands in for another data owner's parameters in a ``state_dict``: a single tensor holds the ID of the file with
+    these parameters. Reading the tensor makes the owner's process save that file; writing the tensor makes it load the
+    file."""
 
     def fetch(self) -> Tensor:
         return self.stages.ask(party_orders.KEEP)[1][0]

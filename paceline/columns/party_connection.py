@@ -24,7 +24,7 @@ from paceline.memory.channel import Closed
 from paceline.memory.tensor_line import TensorNote
 from paceline.network.remote_line import Address
 
-_MOST_KEPT = 10  # how many saved states a table's process keeps for checkpoints
+_MOST_KEPT = 10  # maximum number of checkpoints that a table's process keeps of its sub-model
 
 
 class PartyConnection:
@@ -43,8 +43,8 @@ class PartyConnection:
         self._line: PartyLine | None = None
         self._replaced: list[PartyLine] = []  # connections to crashed processes, for the main thread to close
         self._is_closed = False
-        # Messages to send again if the table's process is lost: (message, tensors, True if the message only reads).
-        # Excludes answered messages that only read, and messages before the last saved optimizer step.
+        # Messages to resend if the table's process is lost: (message, tensors, is read-only). A message is dropped once
+        # its optimizer step is saved, or, if it is read-only, once it is answered.
         self._log: list[tuple[TensorNote, Sequence[Tensor], bool]] = []
         self._saved_steps = -1  # number of the last optimizer step that the table's process has saved
         self._call = 0
@@ -103,12 +103,12 @@ class PartyConnection:
         return note.told, tensors
 
     def later(self, call: int) -> None:
-        """Registers that the answer to the message with ID ``call`` will be read later. If that answer arrives while
-        the worker waits for another answer, it is stored instead of discarded."""
+        """Keeps the answer to the message with ID ``call`` for later reading. Otherwise that answer would be discarded
+        if it arrived while the worker waits for another answer."""
         self._later[call] = None
 
     def forget(self, call: int) -> None:
-        """Discards the answer to the message with ID ``call``, which ``later`` had registered for reading."""
+        """Discards the answer to the prefetch request with ID ``call``, because it is no longer needed."""
         self._later.pop(call, None)
 
     def _receive(self, call: int) -> tuple[TensorNote, list[Tensor]]:

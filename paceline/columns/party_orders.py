@@ -19,7 +19,7 @@ WELCOME = "welcome"  # the first message from a worker to a table's process
 HERE = "here"  # the first message from a table's process to a worker
 ROWS = "rows"  # sends keys to a table's process; the answer has the row number of each key
 MATCH = "match"  # sends encrypted keys for a private set intersection; the answer shows which keys both owners have
-SPELLED = "spelled"  # sends the keys that both data owners have, as text; the answer has their row numbers
+SPELLED = "spelled"  # sends, unencrypted, the keys that both data owners have; the answer has their row numbers
 COMPUTE = "compute"  # requests a forward pass of a table's sub-model on some rows; the answer has the activations
 GRADIENT = "gradient"  # sends the activations' gradient for the backward pass of a table's sub-model; has no answer
 NORM = "norm"  # requests the norm of the gradient of a table's sub-model, averaged over the workers
@@ -67,8 +67,9 @@ class PartyDescription(msgspec.Struct, frozen=True):
 
 
 def return_s(timeout_s: float, start_s: float) -> float:
-    """Returns how many seconds a worker waits for a lost table's process to be replaced. The replacement must read the
-    table again. That took ``start_s`` the first time; twice as long is allowed, in case the machine is busy."""
+    """Returns how many seconds a worker waits for the replacement of a crashed process that held a table. The
+    replacement must read the table again. That took ``start_s`` the first time; twice as long is allowed, in case the
+    machine is busy."""
     return timeout_s + 2 * start_s
 
 
@@ -113,6 +114,6 @@ class PartyGradient(msgspec.Struct, frozen=True, array_like=True):
 
 class PartyStep(msgspec.Struct, frozen=True, array_like=True):
     number: Step_
-    averaged: dict[int, float]  # worker's rank -> the weight of its gradient in the average
+    averaged: dict[int, float]  # worker's rank -> the factor of its gradient in the weighted average
     chosen: bytes = b""  # one byte for each parameter, 1 if it has a gradient; empty if the worker did not train
     settings: bytes = b""  # the optimizer's encoded hyperparameters; empty if they have not changed

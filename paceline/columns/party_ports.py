@@ -19,12 +19,12 @@ PORT = 29800  # the first port at which workers listen for other data owners, if
 
 
 class PartyDoor(msgspec.Struct, frozen=True):
-    """The addresses at which the workers listen for the process that holds one table, and its credentials."""
+    """How the process that holds one data table connects to the workers: their addresses, and the credentials."""
 
     name: str
     host: str
     ports: list[int]
-    launch: str  # random token, new at each start of the run; a table's process on this host sends it to connect
+    launch: str  # random token, new at each start of the run; a table's process on this host authenticates with it
     key: str = ""  # the path of the key file, if the table belongs to another owner
 
 

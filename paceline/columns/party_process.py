@@ -1,4 +1,4 @@
-"""The main loop of a table's process: connects to every worker, and handles the workers' messages."""
+"""The main loop of the process that holds one data table: connects to every worker, and handles their messages."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ class PartyProcess:
         self._lines: dict[int, PartyLine] = {}
         # worker -> received messages, not yet handled
         self._notes: dict[int, deque[tuple[TensorNote, list[Tensor]]]] = {}
-        self._failed: dict[int, str] = {}  # worker's rank -> error from a one-way message, to send with the next answer
+        # Worker's rank -> error caused by a message that gets no answer; is sent with the next answer.
+        self._failed: dict[int, str] = {}
         self._reached: deque[tuple[int, PartyLine | HostError]] = deque()  # connection attempts: (worker, result)
         self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_SEMAPHORE)  # wakes the main loop after a connection attempt
         self._dialing = 0
@@ -139,7 +140,8 @@ class PartyProcess:
             possible = [worker for worker, note in first.items() if self._can(note, first)]
             if not possible:
                 return
-            # Answers all workers' norm requests before it reads new messages, which may scale a worker's gradient.
+            # Handles the ready messages of all workers before any worker's next message. That message may clip a
+            # gradient, and so change the norm that other workers have requested.
             for worker in possible:
                 self._obey(worker, *self._notes[worker].popleft())
 
@@ -159,7 +161,7 @@ class PartyProcess:
                 self._tell(f"refused a request of the run: {failure}")
         except Exception as error:  # noqa: BLE001  the error is sent to the worker, which raises it
             failure = traceback.format_exc()[-10_000:]
-            if self._party.is_private:  # the other owner does not get the traceback, which shows this owner's code
+            if self._party.is_private:  # the workers' owner gets no traceback: it would reveal the table owner's code
                 self._tell(failure)
                 failure = f"{type(error).__name__} in the data owner's net; the output there has the traceback"
         if note.order in party_orders.UNANSWERED:

@@ -87,7 +87,8 @@ def find_rows(keys: Keys, ask: Callable[..., tuple[bytes, list[Tensor]]]) -> Ten
     texts, places = key_texts(keys)
     asker = Asker(texts)
     _, (reply,) = ask(party_orders.MATCH, None, [as_tensor(asker.request)])
-    found = torch.full((len(texts) + 1,), -1)  # the last item is for keys with a missing value
+    # Row number of each distinct key; the extra last item is for keys with a missing value.
+    found = torch.full((len(texts) + 1,), -1)
     if common := asker.common(reply.numpy().tobytes()):
         _, (rows,) = ask(party_orders.SPELLED, None, Keys.of([[texts[place] for place in common]]).tensors())
         found[common] = rows

@@ -85,7 +85,7 @@ class PartySeat:
     folder: Path  # where this process saves its state
     seed: int
     patience_s: float  # seconds to keep trying to connect to a worker
-    secret: bytes  # key for row IDs and file IDs; empty if the table and the workers have the same owner
+    secret: bytes  # secret key that row IDs and file IDs are derived from; empty if table and workers have one owner
     tell: Callable[[str], None]
     passed: list[str] = field(default_factory=list)  # the names that the script has passed to ``run.columns`` so far
     began_s: float = field(default_factory=time.monotonic)  # when this process started, by ``time.monotonic``

@@ -1,4 +1,4 @@
-"""A worker's connections to the processes of tables. Reports the worker's optimizer steps to these processes."""
+"""A worker's connections to the processes that hold data tables. Reports each optimizer step to these processes."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ class _Trained:
         assert rounds is not None
         number = rounds.number
         self._party.tell(party_orders.BEGIN, number)
-        # Also reports the last optimizer step, as the workers that did it may have died before they reported it.
+        # Also reports the last finished optimizer step: the workers that did it may have died before reporting it.
         self._tell_step(party_orders.PartyStep(number, rounds.last_weights()))
         self._party.rounds = rounds
         clipping.register(self)
@@ -151,7 +151,8 @@ class _Trained:
 
     def norm(self, exchange: Any, chosen: bytes, order: float) -> float:
         """Returns the norm of the sub-model's gradient, averaged over the workers. The caller must first compute the
-        gradient norm of the worker's local parameters, because that call fixes which workers are in the average."""
+        gradient norm of the worker's local parameters, because that call decides which workers' gradients are
+        averaged."""
         told, _ = self._party.ask(party_orders.NORM, party_orders.Norm(order, chosen, self._seat.averaged))
         return float(msgpack.decode(told))
 

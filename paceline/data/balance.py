@@ -21,16 +21,17 @@ SizesOf: TypeAlias = Callable[[int], Sizes]  # index of a global batch -> each w
 # change, all sizes are equal.
 Cuts: TypeAlias = tuple[tuple[int, Sizes], ...]
 
-# A speed measurement is the median of at least STEPS step times (FIRST for the first one), over at least LASTS_S. So
-# neither a single slow step, as for a checkpoint, nor a brief load from another program affects it.
+# A worker's speed is measured as the median of at least STEPS step times (FIRST in the first measurement) that span at
+# least LASTS_S seconds. So one slow step, or a brief load from another program, does not affect it.
 FIRST, STEPS = 10, 20
 LASTS_S = 1.0
-WEIGHT = 0.3  # weight of a new measurement in the moving average of step times
-CHANGED = 1.25  # a step time that is off by this factor replaces the moving average: the speed has changed
-NEAR = 0.3  # two batch sizes must differ by more than this fraction to fit time against size
+WEIGHT = 0.3  # smoothing factor of the exponential moving average of step times
+CHANGED = 1.25  # the moving average of step times is reset if a measurement differs by this factor
+NEAR = 0.3  # minimum relative difference of two batch sizes for fitting step time against batch size
 LEAST = 0.25  # at least this fraction of a batch's time is assumed to grow with its size
 GAIN = 1.1  # batch sizes change only if that speeds up a step by more than this factor
-TOGETHER = 8  # global batches per decision on sizes; a decision takes a lock, and a round trip if remote
+# Batch sizes are chosen once per this many global batches, since choosing takes a lock and maybe a network round trip.
+TOGETHER = 8
 CHANGES = 8  # limit on the changes of batch sizes in one epoch
 
 
@@ -151,13 +152,14 @@ _FIXED, _SAMPLE, _MEASURED, _BATCHES, _WORKER = 0, 1, 2, 3, 4
 class Windows:
     """The workers' measured speeds and the batch sizes chosen for them, in shared memory (``words``, initially zero).
 
-    The methods' ``key`` is the nonzero ID of an epoch, or of its resharded remainder. Hold the run's lock for each
-    call.
+    The methods' ``key`` is a nonzero ID of the epoch, which changes when the epoch is resharded. Hold the run's lock
+    for each call.
     """
 
     def __init__(self, words: MutableSequence[int], places: int) -> None:
         self._words, self._places = words, places
-        # Room for the size changes of two epochs. Each lost worker adds an entry, and so may a return to equal sizes.
+        # Capacity of the log of batch size changes, for two epochs. Beyond CHANGES, an epoch may need one entry per
+        # lost worker, and one for going back to equal sizes.
         self._entries = 2 * (CHANGES + 1 + places)
 
     @staticmethod

@@ -38,7 +38,7 @@ class Dealing(WorkerLoader):
         self.seeds: torch.Generator | None = None
         # The script's own loader, which yields all workers' batches. None if this worker cannot read it.
         self.whole: Any = None
-        self._steps_in = -1  # number of the last loop over this loader that used ``--batches-per-step``
+        self._steps_in = -1  # index of the latest loop over this loader that used ``--batches-per-step``
 
     def _now(self) -> tuple[int, Part]:
         return self._passes.epoch(self._index), self._part.for_deal(self._passes.deal(self._index))
@@ -105,7 +105,7 @@ class ByBatch(Dealing):
         """Returns the batches of all workers, their number and size if known, and a function that counts samples."""
         total = self._total()
         read: Iterable[Any] = self._source
-        if not isinstance(read, list | tuple):  # other iterables may draw random numbers
+        if not isinstance(read, list | tuple):  # iterating over anything else may draw random numbers
             read = drawn_alike(lambda: iter(self._source), part.order_seed(self._index, epoch))
             if epoch == 0 and not self._has_told:
                 read = self._telling(read)
@@ -153,7 +153,7 @@ def batch_size_of(loader: Any) -> int:
 
 
 def has_separate_batches(loader: Any) -> bool:
-    """True if reading a batch leaves the one before unchanged. An ``__iter__`` of the script may reuse its buffers."""
+    """True if reading a batch cannot overwrite the previous one. A custom ``__iter__`` may reuse its buffers."""
     if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__:
         return type(loader) in (list, tuple)
     is_copied = loader.batch_sampler is not None or loader.num_workers > 0

@@ -29,7 +29,7 @@ from paceline.data.pieces import cut_into_pieces, in_pieces
 from paceline.data.seeds import drawn_alike, seeded
 from paceline.data.trained import TrainedBatches
 
-_MARKED = 64  # an epoch's order is hashed by this many leading items, unless it is an array of indices
+_MARKED = 64  # items hashed to compare workers' sample orders: this many of a list, or all of an index array
 _MOST = 1 << 22  # maximum number of sample indices to hold in a list; a longer sampler is read batch by batch
 # RNG -> index of the first loader that uses it. Entries (5 KB each) are never freed, since generators do not support
 # weak references before torch 2.13.
@@ -128,7 +128,7 @@ class EpochPlan:
         """
         self._found.clear()  # clears cached lengths and orders: the data set may have grown
         if self._may_draw_again and not part.before and epoch in self._orders and self._settings != self._now():
-            del self._orders[epoch]  # this order was drawn for an evaluation, before the script changed the sampler
+            del self._orders[epoch]  # the script has changed the sampler since an evaluation cached this order
         counts = deque[int | None]()
         self._started = epoch, part, leases, skip, before, counts
         self._sampler: Callable[[], Iterator[Any]] | None = None
@@ -158,8 +158,8 @@ class EpochPlan:
             elif len(batch) or sample is not None:
                 counts.append(len(batch))
                 sample = batch[:1] if len(batch) else sample
-                # An empty batch is replaced by one earlier sample of weight 0, so that this worker still joins the
-                # step.
+                # An empty batch is replaced by one dummy sample, whose gradient does not count, so that this worker
+                # still takes part in the step.
                 yield batch if len(batch) else sample
 
     def __len__(self) -> int:

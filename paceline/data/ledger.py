@@ -12,14 +12,17 @@ from collections.abc import Iterator, Sequence
 
 from paceline.protocol.log import Words
 
-RING = 1024  # maximum reserved batches per worker that are not trained on; beyond it, the oldest count as trained on
+# Size of each worker's ring buffer of batches that are reserved but not yet trained on. On overflow, the oldest batch
+# counts as trained on.
+RING = 1024
 _HEADER = 8
 _EPOCH, _NEXT, _COMMITTED, _RETURNED = 0, 1, 2, 3
-# Layout of a worker's integers in shared memory: three positions in its ring buffer of reserved batches (oldest not
-# trained on, oldest unread, end); 1 + the index of the batch set aside for it (0: none); the ring buffer.
+# Offsets in a worker's record in shared memory. The first three fields point into its ring buffer of reserved batches:
+# the oldest not trained on, the oldest unread, and the end. _KEPT holds 1 + the index of a batch set aside for this
+# worker, or 0. The ring buffer follows.
 _FIRST, _BEGUN, _END, _KEPT = 0, 1, 2, 3
 _WORKER = 4 + RING
-_TAKEN, _FINAL = 1, 2  # flags of a reserved batch: stolen by another worker; must not be stolen
+_TAKEN, _FINAL = 1, 2  # bit flags of a reserved batch: _TAKEN if another worker stole it, _FINAL if none may
 
 
 def words_needed(workers: int) -> int:
@@ -40,7 +43,7 @@ class Ledger:
 
     @property
     def returned(self) -> int:
-        """The number of batches that workers have returned, and that can be reserved again."""
+        """The number of batches that workers have reserved and then released, so that others can reserve them."""
         return self._words[_RETURNED]
 
     @property
@@ -106,8 +109,8 @@ class Ledger:
         return lease >> 2
 
     def secure(self, worker: int, total: int | None) -> tuple[bool, int | None]:
-        """Protects one of the worker's unread batches from being stolen, reserving a new one if needed and ``total`` is
-        known. Returns whether that succeeded, and the index of the newly reserved batch or None.
+        """Makes sure that the worker has one unread batch that no other worker can steal. Reserves a new batch if
+        needed, but only if ``total`` is known. Returns (success, index of the new batch or None).
         """
         words, start = self._words, self._start(worker)
         drawn = None

@@ -30,7 +30,7 @@ from paceline.errors import ConfigError
 def share(
     loader: Any, index: int, part: Part, passes: LoaderCalls, count: Count | None, orders: dict[int, Any] | None = None
 ) -> Any:
-    """Returns a replacement for the script's loader that yields only this worker's batches. See ``deal``."""
+    """Returns a replacement for the script's loader that yields only this worker's batches. Raises ConfigError."""
     dealing = deal(loader, index, part, passes, count, orders)
     dealing.whole = loader
     if not _is_data_loader(loader):
@@ -132,7 +132,7 @@ class BySample(Dealing):
         if numbers is None:
             raise ConfigError(
                 "--batches-per-step cannot list the batches of an epoch: the DataLoader's sampler does not end",
-                fix="a sampler of finite length, and a loop over epochs",
+                fix="use a sampler of finite length, and loop over epochs",
             )
         self._passes.reads(self._index, self._plan.mark())
         loader = NumberedLoader(numbers, self._read_with, self._samples_in, self._fields["num_workers"] > 0)
@@ -162,8 +162,8 @@ class BySample(Dealing):
         return self._plan.dealt(*self._now())
 
     def _first_of(self, batches: Iterator[Any]) -> list[Any]:
-        """Returns a list with the first batch, or an empty list. Swaps out the loader's ``generator`` during this read:
-        torch seeds the DataLoader's processes from it, so all workers would get the same augmentations.
+        """Returns a list with the first batch, or an empty list. Replaces the loader's ``generator`` during this read.
+        torch seeds the DataLoader's processes from it, so otherwise all ranks would get the same augmentations.
         """
         generator, self._fields["generator"] = self._fields["generator"], self.seeds
         try:

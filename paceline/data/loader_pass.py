@@ -25,8 +25,9 @@ class LoaderCalls(Protocol):
         """True once training is over. The script's loop then ends after its current batch."""
 
     def begin_loop(self, loader: int, length: int | None) -> bool:
-        """Called when the script begins to iterate over a loader of this ``length``. Returns False if the script gets
-        only one dummy batch, since training is over or the script replays finished epochs."""
+        """Called when the script begins to iterate over a loader of this ``length``. Returns False if the loop gets
+        only one dummy batch: training is over, or a restarted script is skipping finished epochs.
+        """
 
     def epoch(self, loader: int) -> int:
         """Returns the number of finished epochs, the same for all workers at the same line of the script."""
@@ -38,7 +39,7 @@ class LoaderCalls(Protocol):
         """Returns this worker's current shard of the epoch; None if the shard never changes during an epoch."""
 
     def fetching(self) -> None:
-        """Called before the first batch is read. If the script replays an epoch, restores the random generators."""
+        """Called before the first batch is read. Restores the RNG states if a restarted script is catching up."""
 
     def reads(self, loader: int, mark: int) -> None:
         """Reports a hash (``mark``) of a stream's first batch or of an epoch's sample order, to check that all workers
@@ -46,7 +47,7 @@ class LoaderCalls(Protocol):
         """
 
     def fetched(self, loader: int) -> None:
-        """Called for each batch that this worker reads, but not for repeated batches."""
+        """Called for each new batch that this worker reads; not for a batch repeated after a dropped gradient."""
 
     def drawn(self, loader: int, samples: int) -> None:
         """Called when the script begins to train on a batch. ``samples``: the number of samples in this batch."""
@@ -75,10 +76,12 @@ class LoaderCalls(Protocol):
         """
 
     def verdict(self, loader: int) -> bool | None:
-        """Returns whether this worker's latest gradient was applied; None if it has sent none since the last call."""
+        """Returns True if this worker's latest gradient was applied, False if it was dropped, and None if the worker
+        has sent no gradient since the last call.
+        """
 
     def pending(self, loader: int) -> Pending | None:
-        """Returns the batches that may have to be repeated; None if gradients are never dropped."""
+        """Returns the batches to train on again if the next gradient is dropped; None if none is ever dropped."""
 
     def end_loop(self, loader: int) -> None:
         """Called at the end of an epoch or evaluation. After an epoch, blocks until all workers have finished it."""
@@ -137,7 +140,7 @@ class Pending:
 
     def __init__(self) -> None:
         self._items: list[Item] = []
-        # Number of ``_items`` from earlier epochs; None once this epoch has sent a gradient.
+        # How many of the stored batches are left from earlier epochs; None once a gradient was sent in this epoch.
         self._before: int | None = 0
 
     def begin_pass(self) -> None:
@@ -161,16 +164,16 @@ class Pending:
 class WorkerLoader(ABC):
     """Yields one worker's batches of a loader. Each iteration is an epoch or an evaluation."""
 
-    seen: Callable[[Any], Any] | None = None  # called with each batch; returns the batch for the script
+    seen: Callable[[Any], Any] | None = None  # optional hook that may replace each batch before the script gets it
     # Prefetch hook, called with each batch before ``seen``; if possible, one batch before the script gets it. The
     # script may never get that batch: after a ``break``, or if another worker steals it.
     coming: Callable[[Any], None] | None = None
-    # True if the loader may be read one batch ahead, for the prefetch hook ``coming``. Dummy, repeated and served
-    # batches, and those of ``--batches-per-step``, are never read ahead.
+    # True if the loader may be read one batch ahead, to call the prefetch hook early. This never applies to dummy or
+    # repeated batches, to batches that worker 0 reads for other workers, or with ``--batches-per-step``.
     _may_look_ahead = False
     _may_reuse_buffers = False  # True if reading a batch may overwrite the previous one, which must then be copied
-    # Hook called before each loop over the loader. In a forked copy of the script, it returns the batches to yield
-    # instead; otherwise None.
+    # Hook called before each loop over the loader. It returns None, except in a forked copy of the script, where it
+    # returns batches that replace the loader's.
     before_pass: Callable[[Any], Iterator[Any] | None] | None = None
 
     def __init__(self, index: int, passes: LoaderCalls) -> None:
@@ -242,7 +245,7 @@ class WorkerLoader(ABC):
         given = self._mine() if training else self.batches(None)
         if training and (pending := passes.pending(index)) is not None:
             given = self._with_repeated(given, pending)
-        elif training:  # read-ahead detection would mistake batches kept for repeating for prefetched ones
+        elif training:  # detect prefetching, unless batches are kept for retries, which would look the same
             ahead.begin_reading(index)
         try:
             for batch, samples in given:

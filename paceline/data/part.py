@@ -38,7 +38,8 @@ class Part:
     trained: tuple[
         tuple[TrainedBatches, ...], ...
     ] = ()  # for each loader: batches trained on before the run was resumed
-    before: tuple[tuple[int, ...], ...] = ()  # for each earlier sharding of this epoch: batches trained on per shard
+    # Batches that each worker had trained on, one tuple for each time that this epoch was resharded.
+    before: tuple[tuple[int, ...], ...] = ()
     sizes: BatchSizes | None = field(default=None, compare=False)  # per-worker batch sizes; only with ``--balance``
     splits: bool = False  # True with ``--split-batches``
     averages: bool = True  # False if a step need not average over all workers (``--pace`` quorum, bounded, async)
@@ -64,7 +65,7 @@ class Part:
 
     @property
     def sharing(self) -> int:
-        """The number of workers among which the samples of an epoch's incomplete last step are split."""
+        """The number of workers that share an epoch's last samples, if these are too few for a full step."""
         return self.workers if self.averages else 1
 
     @property
@@ -74,7 +75,7 @@ class Part:
 
     @property
     def of_steps(self) -> Part:
-        """Shard 0 of the epoch, as if there were one worker for each batch of a step (``--batches-per-step``)."""
+        """The shard that rank 0 would get with V workers, where V is ``--batches-per-step``."""
         return replace(self.whole, workers=self.per_step)
 
     def cut_by(self, loader: int, size: int) -> Part:
@@ -162,7 +163,7 @@ class Part:
 
 
 def since_resume(before: TrainedBatches | None, epoch: int, done: tuple[int, ...]) -> tuple[int, ...]:
-    """Returns how many batches each worker trained on since the run was resumed. ``done``: since the epoch began."""
+    """Converts ``done``, each worker's trained batches in this epoch, to the counts since the run was resumed."""
     if before is None or before.epoch != epoch or not before.done:
         return done
     return tuple(max(count - old, 0) for count, old in zip(done, before.done, strict=True))

@@ -60,14 +60,14 @@ class ReadAhead:
     ) -> None:
         self._marks, self._tell, self._is_within = marks, tell, is_within
         self._first: dict[int, list[_ReadBatch]] = {}  # loader -> batches read before an epoch's first gradient
-        self._before: object = None  # the gradient marker ``marks()`` at the epoch's start; a new gradient changes it
+        self._before: object = None  # ``marks()`` at the epoch's start; its value changes with each new gradient
         self._held: dict[
             int, deque[_ReadBatch]
         ] = {}  # loader -> batches that the script has read, and will train on later
-        # For loaders that the script has exhausted: (the batch being trained on, a callback for the next batch's size).
+        # Exhausted loader -> (the batch that the script trains on, a function to call with the next batch's size).
         self._last: dict[int, tuple[_ReadBatch, Callable[[int], None]]] = {}
         self._ends: list[Callable[[], None]] = []
-        self._sums: set[int] = set()  # lines at which the script has called ``run.sum`` in this epoch
+        self._sums: set[int] = set()  # source lines from which the script has called ``run.sum`` in this epoch
 
     def begin_reading(self, loader: int) -> None:
         self.end_deferred()
@@ -140,8 +140,8 @@ class ReadAhead:
             self._ends.pop(0)()
 
     def reach(self, line: int) -> None:
-        """Called at each ``run.sum``. A call from a source line that is new in this epoch shows that the training loop
-        has ended, so postponed epoch ends are run.
+        """Called at each ``run.sum``. The first call from a source line in this epoch is taken to mean that the
+        training loop is over, so any epoch that was kept open for prefetched batches ends now.
         """
         if line not in self._sums:
             self.end_deferred()

@@ -34,8 +34,8 @@ class Turns(Protocol):
     """Tells a loader which batches of a step its worker computes."""
 
     def of_step(self, count: int, reads_ahead: bool) -> Iterator[Turn]:
-        """Yields which of a step's ``count`` batches this worker computes next, until the script has taken the step.
-        Raises NotTrained, ConfigError.
+        """Yields the batches that this worker must compute, out of the step's ``count``, until the script takes the
+        step. Raises NotTrained, ConfigError.
         """
 
 
@@ -157,7 +157,7 @@ class LoaderSteps:
             yield seeded if self.reads_ahead else _seeding(*seeded.arguments)
 
     def _after(self, number: int) -> int:
-        """Returns the batch that this worker is expected to read after batch ``number``."""
+        """Predicts the index of the batch that this worker reads after batch ``number``."""
         (step, batch), place, members = divmod(number, self._per_step), self._turn.place, self._turn.members
         later = [one for one in range(place, self.count(step), members) if one > batch]
         if later:
@@ -165,7 +165,9 @@ class LoaderSteps:
         return (step + 1) * self._per_step + place % max(self.count(step + 1), 1)
 
     def _filled(self, number: int) -> Any:
-        """Returns a batch's sample indices. An empty slice (``--split-batches``) gets one dummy sample of weight 0."""
+        """Returns a batch's sample indices. An empty batch (``--split-batches``) gets one dummy sample that does not
+        count in the gradient.
+        """
         numbers = self._loader.numbers[number]
         return self._loader.numbers[0][:1] if isinstance(numbers, list) and not numbers else numbers
 

@@ -1,7 +1,7 @@
 """Finds the samples of an epoch that were not trained on, to divide them among the workers again.
 
 That is needed if a run is resumed with another number of workers or another batch size, or if a worker is lost during
-the epoch. If an epoch is divided several times, each division but the last has a record.
+the epoch. Each time, a ``TrainedBatches`` records the progress so far.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class TrainedBatches:
 
     @property
     def sharing(self) -> int:
-        """The number of workers among which the samples of the epoch's incomplete last step were split."""
+        """The number of workers that shared the epoch's last samples, if these were too few for a full step."""
         return 1 if self.is_uncut else self.workers
 
     def has_other_size(self, size: int) -> bool:

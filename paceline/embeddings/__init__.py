@@ -1,1 +1,1 @@
-"""Embeddings with a row for every 64-bit id, kept in files of rows."""
+"""Embedding tables that accept any 64-bit id, and store their rows in memory-mapped files."""

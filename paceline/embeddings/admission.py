@@ -1,8 +1,8 @@
 """Counts the occurrences of ids that have no row yet, in a count-min sketch with conservative update.
 
 An id has three counters, all in the part of the sketch that belongs to its shard. So an estimate depends only on the
-ids of that shard, not on the number of servers. Counters only grow: merging by maximum can be repeated. An estimate is
-never too low; it is too high if other ids share all three counters.
+ids of that shard, not on the number of servers. Counters only grow, so merging the same sketch twice does no harm. An
+estimate is never too low; it is too high if other ids share all three counters.
 """
 
 from __future__ import annotations
@@ -15,15 +15,16 @@ import numpy as np
 from paceline.embeddings.row_records import damaged
 from paceline.embeddings.table_spec import MAX_DISTINCT_IDS, SHARDS, Array, TableSpec, mixed, shards
 
-EARLY_SHARE = 0.05  # the user is warned if a larger fraction of new ids gets a row at the first occurrence
-_COUNTERS_PER_ID = 6.5  # with this many, the fraction of false admissions is EARLY_SHARE: (1 - exp(-3 / 6.5)) ** 3
-_LEAST_BITS, _MOST_BITS = 10, 21  # a shard has 2^bits counters
+EARLY_SHARE = 0.05  # a warning is shown if hash collisions give more than this fraction of new ids a row too early
+# With this many counters per id, hash collisions give 5 % of new ids a row too early: (1 - exp(-3 / 6.5)) ** 3.
+_COUNTERS_PER_ID = 6.5
+_LEAST_BITS, _MOST_BITS = 10, 21  # range of b, where each shard of the count-min sketch has 2^b counters
 _LEAST_IDS = 160_000  # number of distinct ids that the smallest sketch can count
 _SALT = np.uint64(0xA0761D6478BD642F)
-# Bit offsets of an id's three counter indices in its hash. They are equal for all sketch sizes, so a sketch can be
-# merged into a larger one.
+# An id's 64-bit hash is cut into three counter indices, which start at these bits. The bits are the same for all sketch
+# sizes, so a sketch can be merged into a larger one.
 _SHIFTS = np.arange(3)[:, None] * _MOST_BITS
-_SAMPLE = 1 << 14  # number of counters that ``early_share`` samples
+_SAMPLE = 1 << 14  # number of counters sampled to estimate how many ids get a row too early
 
 
 class _SavedShard(msgspec.Struct, frozen=True, array_like=True):
@@ -87,7 +88,7 @@ def encode(sketch: Array) -> bytes:
     saved = []
     for shard, counters in enumerate(sketch.reshape(SHARDS, -1) if len(sketch) else ()):
         if used := np.count_nonzero(counters):
-            if is_list := bool(128 * used < len(counters)):  # listing many counters takes longer than packing all
+            if is_list := bool(128 * used < len(counters)):  # stores only the nonzero counters if they are few
                 places = np.flatnonzero(counters != 0)
                 data = ((places << 8) | counters[places]).astype("<u4").tobytes()
             else:

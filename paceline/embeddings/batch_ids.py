@@ -24,10 +24,10 @@ _Slices: TypeAlias = tuple[tuple[int, int | None, int], ...]  # (start, stop, st
 _Layout: TypeAlias = tuple[tuple[int, ...], tuple[int, ...]]  # shape and strides
 
 _VIEW_BATCHES = 8  # a learned location of ids in the batch is forgotten after this many batches without a lookup
-# The same limit for ids that the script copies before the lookup. Their values are compared again only in the last
-# _TRIES of these batches.
+# For ids that the script copies before the lookup: their learned location in the batch is forgotten after this many
+# batches, unless their values are found there again in one of the last _TRIES batches.
 _COPY_BATCHES = 64
-_TRIES = 3  # batches in which a table's ids are searched by their values
+_TRIES = 3  # number of batches that are searched for a table's ids by value before giving up
 _MOST_STARTS = 64  # maximum number of start columns that a search by value tries in one tensor
 _MOST_STRUCTURES = 16
 _MOST_DEPTH = 6
@@ -99,7 +99,7 @@ class BatchIds:
                     known.add(_IdsPlace(path, readings, until, is_copy=True))
 
     def _confirm(self, place: _IdsPlace, ids: Tensor) -> None:
-        """Postpones the expiry of a learned location of copied ids, if the batch still has ``ids`` there."""
+        """Checks that the batch still has ``ids`` at the learned location ``place``; if so, remembers it for longer."""
         if (leaf := self._leaves[place.path]()) is not None:
             wanted = _flat_ids(ids)
             if equal := tuple(one for one in place.readings if torch.equal(_flat_ids(_cut(leaf, one)), wanted)):
@@ -126,7 +126,8 @@ class _TablePlaces:
 
     places: list[_IdsPlace] = field(default_factory=list)
     tries: int = _TRIES  # how many more searches by value may fail; one is made per batch
-    # True if this batch is searched by value: no location of the ids is known, and tries are left.
+    # True if the batch should be searched for the ids by value: their location is unknown, and the search has not yet
+    # failed too often.
     searches: bool = True
     has_searched: bool = False  # True if the current batch has been searched by value
 

@@ -1,4 +1,4 @@
-"""``Embedding`` and ``EmbeddingBag`` without a size: modules with a row for every 64-bit id.
+"""``Embedding`` and ``EmbeddingBag`` without ``num_embeddings``: they accept any 64-bit id.
 
 A lookup fetches its rows and passes them to torch's own functions as a small weight matrix. After the backward pass,
 the parameter ``weight`` holds only the rows that were looked up, and ``weight.grad`` their gradient. So
@@ -97,7 +97,7 @@ class Embedding(nn.Module):
         if self.padding_idx is not None and (has_padding := bool((is_padding := used == self.padding_idx).any())):
             places, used, counts = _moved_to_end(places, is_padding), used[~is_padding], counts[~is_padding]
         rows, is_rare = self.window.rows.read(used)
-        # The matrix has the ids' own rows, then the shared vector ``rare``, then zeros for padding.
+        # The matrix holds the fetched rows, then one vector for all ids too rare to have a row, then zeros for padding.
         admitted, shared = used, []
         if is_rare is not None:
             admitted, rows, shared = used[~is_rare], rows[~is_rare], [self.rare[None]]
@@ -105,7 +105,7 @@ class Embedding(nn.Module):
             places = torch.cat([moved, torch.tensor([len(admitted) + 1])])[places]
         rows = rows.detach().to(self.weight)
         if torch.is_grad_enabled() and self.weight.requires_grad:
-            uncounted = [counts]  # popped by the first backward pass, so that a second one does not count the ids again
+            uncounted = [counts]  # the first backward pass pops these id counts, so a second one adds none
 
             def add(rows: Tensor) -> None:
                 self.window.add(admitted, rows, used, uncounted.pop() if uncounted else torch.zeros_like(used))

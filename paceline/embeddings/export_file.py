@@ -43,14 +43,14 @@ SMALL_COLUMNS = {"ids": "int64", "count": "int64", "last_step": "int64", "last_t
 Parts = Iterable[tuple[bytes, Iterable[Array]]]
 
 _PIECE_IDS = 1 << 17
-_ENTRY_BYTES = 200  # upper bound for an entry in the header, without its name and with a shape of two numbers
-_TABLE_BYTES = 1000  # upper bound for a table in the metadata, without its name
+_ENTRY_BYTES = 200  # maximum size of a tensor's header entry, not counting its name; for up to two dimensions
+_TABLE_BYTES = 1000  # maximum size of a table's metadata, not counting its name
 _Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 _Natural = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
 class LookupOptions(msgspec.Struct, frozen=True):
-    """The arguments of the module that do not affect its rows. ``mode`` is None if it is not known."""
+    """The options of an embedding module that affect only lookups. ``mode`` is None if it is not known."""
 
     padding_idx: _Int64 | None = None
     mode: Literal["mean", "sum", "max"] | None = None

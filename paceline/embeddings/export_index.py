@@ -27,7 +27,7 @@ def add_to_index(index: Array, salt: int, ids: Array, first_row: int) -> None:
     entries, at = np.arange(first_row + 1, first_row + 1 + len(ids)), _first_entries(index, salt, ids)
     for _ in range(_MOST_PROBES):
         is_free = index[at] == 0
-        index[at[is_free]] = entries[is_free]  # one of the ids that want the same entry gets it
+        index[at[is_free]] = entries[is_free]  # if several ids hash to the same free entry, one of them gets it
         is_left = index[at] != entries
         entries, at = entries[is_left], (at[is_left] + 1) % len(index)
         if not len(at):

@@ -20,7 +20,7 @@ from paceline.embeddings.row_store import RowGradient, RowOptimizer, RowSnapshot
 from paceline.embeddings.table_spec import Array, TableSpec
 from paceline.errors import ConfigError, warning
 
-BY_ROW = ("ids", VALUES, "count", "last_step", "last_time")  # entries of a state_dict with a value for each row
+BY_ROW = ("ids", VALUES, "count", "last_step", "last_time")  # state_dict keys whose tensors have one entry per row
 
 
 class LocalRows:
@@ -29,7 +29,7 @@ class LocalRows:
     def __init__(self, spec: TableSpec) -> None:
         self.store = RowStore(spec, None)
         self._optimizer: weakref.ref[optim.Optimizer] | None = None  # the optimizer whose state is stored with the rows
-        # Earlier optimizers, whose state was dropped.
+        # Optimizers that stepped these rows earlier; their state was dropped when another optimizer took over.
         self._before: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()
         self._has_warned = False
 
@@ -84,7 +84,7 @@ class LocalRows:
         state = optimizer.state.get(weight, {})
         given = {name: value for name, value in state.items() if isinstance(value, Tensor) and value.dim() == 2}
         scalars = {name: float(value) for name, value in state.items() if name not in given and value is not None}
-        # State with step 0 was not loaded by the script: Adagrad creates it in its constructor.
+        # Ignore state whose step count is 0: Adagrad's constructor created it, the script did not load it.
         if (given or scalars) and scalars.get("step") != 0:
             group = next(one for one in optimizer.param_groups if any(weight is its for its in one["params"]))
             self._take_state(type(optimizer), given, scalars, float(group.get("initial_accumulator_value", 0.0)))
@@ -95,7 +95,7 @@ class LocalRows:
     def _change_optimizer(self, optimizer: optim.Optimizer) -> None:
         if optimizer in self._before:
             raise ConfigError(
-                "two optimizers step the same Embedding in turn; its rows have the state of one",
+                "two optimizers step the same Embedding in turn; its rows can hold the state of only one",
                 fix="give the Embedding's parameters to one optimizer",
             )
         if self._optimizer is not None:

@@ -115,7 +115,7 @@ class MappedRows:
         for start in range(0, len(self), count := piece_rows(size_bytes)):
             values = self._values[start : start + count]
             records = np.zeros((len(values), size_bytes), np.uint8)
-            # The columns are in the order of a record's header fields.
+            # Fills each record's 8-byte header fields: id, count, last step, last time.
             for word, column in enumerate(self._columns.values()):
                 records.view(column.dtype)[:, word] = column[start : start + count]
             records[:, HEADER_BYTES : HEADER_BYTES + values.shape[1]] = values

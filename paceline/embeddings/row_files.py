@@ -1,4 +1,4 @@
-"""Mapped files that grow, and the file of a table's records. The kernel keeps the pages in use in memory."""
+"""Memory-mapped files that can grow, such as the file of a table's rows. The kernel caches the pages in use."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from paceline.memory.segment import map_file
 
 PIECE_BYTES = 4 << 20  # chunk size for copying a whole table, which bounds the memory used
 _LEAST_BYTES = 1 << 14
-_SPARE_BYTES = 1 << 28  # a file grows by a quarter, but reserves no more than this in advance
-# Size of one read-ahead request; the kernel truncates those above the device's limit, which is at least this.
+_SPARE_BYTES = 1 << 28  # maximum disk space reserved in advance; below this, a file grows by a quarter
+# Size of one read-ahead request. The kernel truncates larger requests on some devices.
 _READ_AHEAD_BYTES = 1 << 17
 
 
@@ -76,7 +76,7 @@ class GrowingFile:
 
 
 class RecordFile(GrowingFile):
-    """A file of records with ``record_bytes`` each."""
+    """A memory-mapped file of records (stored table rows), each ``record_bytes`` long."""
 
     def __init__(self, folder: Path | None, name: str | None, record_bytes: int) -> None:
         super().__init__(folder, name)

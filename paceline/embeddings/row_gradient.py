@@ -35,7 +35,7 @@ def mean_of(gradients: Sequence[RowGradient], shares: Sequence[float]) -> RowGra
     ids, places = with_places(np.concatenate([one.ids.numpy() for one in gradients]), has_runs=True)
     dtype, start = gradients[0].values.dtype, 0
     wide = torch.promote_types(dtype, torch.float32)
-    values = torch.full((len(ids), gradients[0].values.shape[1]), -0.0, dtype=wide)  # -0.0 + x has the bits of x
+    values = torch.full((len(ids), gradients[0].values.shape[1]), -0.0, dtype=wide)  # adding to -0.0 changes no bit
     for one, share in zip(gradients, shares, strict=True):
         own = one.values.detach().to(wide).contiguous().numpy()
         row_kernels.add_rows(values.numpy(), places[start : start + len(own)], own, share)

@@ -1,5 +1,5 @@
-"""Steps records in place by the formulas of SGD, Adagrad, SparseAdam and RowAdagrad: in C (row_kernels.c), or in
-numpy if that file was not compiled.
+"""Applies SGD, Adagrad, SparseAdam or RowAdagrad to embedding rows in place: in C (row_kernels.c), or in numpy if that
+file was not compiled.
 
 Each operation rounds once, in the rows' dtype, so a row's result does not depend on the other rows of the step.
 """

@@ -1,7 +1,7 @@
 """Defines the binary formats of a *record* (one stored row) and a *head* (a table's metadata).
 
 A record has four fields of 8 bytes (id, count, last step, last time), then the row's values, then the optimizer's
-state. A head has the size and the CRC-32 of a ``TableHead`` in msgpack, that ``TableHead``, and the occurrence counters
+state. A head has a ``TableHead`` in msgpack, preceded by its size and CRC-32, and followed by the occurrence counters
 of ids that have no row yet.
 """
 
@@ -24,8 +24,8 @@ from paceline.params.table import DTYPES
 # Indices of a record's 8-byte header fields; the time is float64, the rest int64.
 ID, COUNT, LAST_STEP, LAST_TIME = range(4)
 HEADER_BYTES = 32
-VALUES = "weight"  # the column that a lookup returns
-STATE = "state."  # prefix of the optimizer's columns in decoded records
+VALUES = "weight"  # name of the column with the embedding vectors
+STATE = "state."  # prefix of the names of columns that hold optimizer state
 _PREFIX = struct.Struct("<II")
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
@@ -75,7 +75,7 @@ class RecordLayout(msgspec.Struct, frozen=True):
 
     @lru_cache(maxsize=64)  # noqa: B019  a layout is small
     def blank(self) -> Array:
-        """Returns one record with zeros and the state's starting values: uint8 [1, size_bytes], read-only."""
+        """Returns a read-only template row, uint8 [1, size_bytes], with zeros and the initial optimizer state."""
         record = np.zeros((1, self.size_bytes), np.uint8)
         columns = self.columns(record)
         for column in self.state:
@@ -122,7 +122,7 @@ class TableHead(msgspec.Struct, frozen=True):
 
 
 def words(records: Array) -> Array:
-    """Returns a view of the records as int64; ``ID``, ``COUNT`` and ``LAST_STEP`` are its columns."""
+    """Returns the records viewed as int64, to be indexed by the header fields ``ID``, ``COUNT`` and ``LAST_STEP``."""
     return records.view(np.int64)
 
 
@@ -142,9 +142,7 @@ def describe_head(head: bytes) -> TableHead:
 
 
 def without_counters(head: bytes) -> bytes:
-    """Encodes a table's metadata again, without the occurrence counters; these may be missing from ``head`` already.
-    Raises ConfigError.
-    """
+    """Returns a table's encoded metadata without its occurrence counters, if it has any. Raises ConfigError."""
     return encode_head(_described(head)[0])
 
 
@@ -156,7 +154,7 @@ def fingerprint(head: bytes) -> bytes:
 
 
 def counters_of(head: bytes) -> memoryview:
-    """Returns the encoded counters of the admission sketch. Raises ConfigError if they are damaged."""
+    """Returns the encoded occurrence counters of ids that have no row yet. Raises ConfigError if they are damaged."""
     _, counters, checksum = _split(head)
     if zlib.crc32(counters) != checksum:
         raise damaged("the checksum of the admission counters is wrong")
@@ -214,7 +212,7 @@ def _described(head: bytes) -> tuple[TableHead, memoryview, int, int]:
     size, checksum = _PREFIX.unpack_from(head)
     rest = memoryview(head)[_PREFIX.size :]
     if zlib.crc32(rest[:size]) != checksum:
-        raise damaged("the checksum of the head is wrong")
+        raise damaged("the checksum of the table's metadata is wrong")
     try:
         found, counters_bytes, checksum = msgspec.msgpack.decode(rest[:size], type=tuple[TableHead, int, int])
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -24,7 +24,7 @@ class RowSnapshot:
         self.head, self.rows, self.record_bytes = head, rows, file.record_bytes
         self._file: RecordFile | None = file
         self._folder, self._taken, self._kept = folder, 0, 0
-        # The copies of overwritten records, and for each row number its copy's index + 1 (0: no copy).
+        # The old contents of overwritten rows, and a map: row number -> 1 + index of its old contents (0: none).
         self._old: tuple[RecordFile, Array] | None = None
 
     def take(self, count: int) -> Array:

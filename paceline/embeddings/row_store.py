@@ -51,8 +51,8 @@ __all__ = [
     "describe_head",
 ]
 
-_SAMPLE = 512  # number of records sampled to estimate the fraction that has expired
-_EXPIRED = 1 / 3  # once this fraction of the records has expired, the others are copied to a new file
+_SAMPLE = 512  # number of rows sampled to estimate which fraction of the table has expired
+_EXPIRED = 1 / 3  # once this fraction of the rows has expired, the table is compacted into a new file
 
 
 class RowStore:
@@ -70,7 +70,7 @@ class RowStore:
         self.table = RowTable(spec, folder)
         self.early_share = 0.0  # estimated fraction of new ids that hash collisions give a row too early
         self._update: RowUpdate | None = None
-        self._merged: set[bytes] = set()  # identifies the snapshots whose occurrence counters are merged already
+        self._merged: set[bytes] = set()  # fingerprints of snapshots whose id counts were already merged
         self._sample_at = _SAMPLE  # the number of records at which the store next looks for expired ones
 
     def __len__(self) -> int:
@@ -83,7 +83,7 @@ class RowStore:
 
     @property
     def applied(self) -> int:
-        """The ``number`` passed to the last applied ``step``; 0 at first. ``restore`` does not change it."""
+        """The caller's number for the last applied step (see ``step``); 0 at first. ``restore`` does not change it."""
         return self.table.state.applied
 
     @property
@@ -99,8 +99,8 @@ class RowStore:
         return self._read(wanted, self.table.locate(wanted))
 
     def read_changed(self, ids: Tensor, since: int) -> tuple[Tensor, Tensor, Tensor | None]:
-        """Returns a mask of the ids whose rows may have changed since the table's step ``since``, followed by the
-        result of ``read`` for those ids.
+        """Reads only the rows that may have changed since step ``since``. Returns a mask of their ids, followed by the
+        two values that ``read`` returns for those ids.
         """
         wanted = _array(ids)
         places = self.table.locate(wanted)
@@ -177,7 +177,7 @@ class RowStore:
             admission.merge(table.sketch, counters_of(head))
             self._merged.add(fingerprint(head))
         new = replace(saved, spec=replace(self.spec, seed=saved.spec.seed))
-        if table.state.restored_at == self.steps:  # another snapshot was restored, with no step since
+        if table.state.restored_at == self.steps:  # a snapshot was already restored, and no step has followed
             new = replace(table.head if self.steps > saved.steps else new, time_s=max(new.time_s, table.head.time_s))
         table.set_head(new, restored_at=new.steps)
         records = new.layout.converted(live_records(replace(new, layout=saved.layout), records), saved.layout)
@@ -219,7 +219,7 @@ class RowStore:
         return exists & self.table.head.is_live(self._headers(places)) if self.spec.expires else exists
 
     def _prepare(self, optimizer: RowOptimizer) -> RowUpdate:
-        """Gives the records the columns of state that this optimizer needs."""
+        """Adds the state that this optimizer needs, such as Adam's moments, to every stored row."""
         if self._update is None or self._update.kind is not optimizer.kind:
             self._update = RowUpdate(optimizer.kind)
         old = self.table.head
@@ -248,7 +248,7 @@ def _array(ids: Tensor) -> Array:
 
 
 def _stepped_first(gradient: RowGradient) -> tuple[Array, Array]:
-    """Returns the used ids and their counts, beginning with ``gradient.ids`` in their order."""
+    """Returns all looked-up ids and their counts. The ids with a gradient come first, in their given order."""
     ids, used, counts = _array(gradient.ids), _array(gradient.used), _array(gradient.counts)
     assert len(used) == len(counts), "each used id has a count"
     if np.array_equal(ids, used):

@@ -35,14 +35,16 @@ from paceline.embeddings.row_snapshot import RowSnapshot
 from paceline.embeddings.table_spec import Array, TableSpec
 from paceline.errors import ConfigError
 
-_SLOT, _IS_COPYING, _IS_VALID = 1, 2, 4  # bits of the commit byte
+# Bits of the commit file's first byte. _SLOT selects which of two saved table states is current. _IS_COPYING is set
+# until the redo log is fully applied. _IS_VALID is set once a state was saved.
+_SLOT, _IS_COPYING, _IS_VALID = 1, 2, 4
 _SLOT_BYTES = 1 << 13
 _LEAST_ENTRIES = 1 << 11
 _FULL = 0.75  # load factor at which the hash index doubles in size
 
 
 class TableState(msgspec.Struct, frozen=True):
-    """Everything that a commit changes besides records and counters."""
+    """The table's metadata, which is committed atomically together with its rows and occurrence counters."""
 
     head: TableHead
     applied: int = 0  # number of the last applied step, as the caller counts steps
@@ -110,7 +112,7 @@ class RowTable:
         self._file.drop_from_memory()
 
     def stage(self, count: int) -> Array:
-        """Returns room in the redo file for the records of the next ``commit``: uint8 [count, record bytes]."""
+        """Returns a buffer in the redo log for the rows of the next ``commit``: uint8 [count, record bytes]."""
         self._redo.reserve(count * (self._file.record_bytes + 8))
         return self._redo_parts(count, 0)[0]
 
@@ -211,7 +213,7 @@ class RowTable:
         return file.data[: 8 * entries].view(np.uint64)
 
     def _check_files(self) -> None:
-        """Raises ConfigError if a file that the state names is missing or cut off."""
+        """Raises ConfigError if one of the table's files is missing or truncated."""
         if self._folder is None or not self.head.rows:
             return
         sizes = {

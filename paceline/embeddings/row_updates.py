@@ -1,4 +1,4 @@
-"""Applies an optimizer's step to copies of records: by a formula of row_kernels.py, or by torch's own optimizer.
+"""Applies an optimizer step to copies of embedding rows, with row_kernels.py or with torch's own optimizer.
 
 A row's result is bitwise independent of the other rows in the step, and so of the number of servers.
 """
@@ -57,7 +57,7 @@ def check_optimizer(kind: type) -> None:
 
 
 class RowUpdate:
-    """Steps records for one optimizer class, with the hyper-parameters of the last ``prepare``."""
+    """Updates embedding rows like one optimizer class, with the hyper-parameters last passed to ``prepare``."""
 
     def __init__(self, kind: type[optim.Optimizer]) -> None:
         check_optimizer(kind)
@@ -83,7 +83,7 @@ class RowUpdate:
         return replace(head, layout=replace(layout, state=tuple(wanted.values()), optimizer=name), scalars={})
 
     def apply(self, head: TableHead, records: Array, gradient: Tensor) -> dict[str, float]:
-        """Steps ``records`` in place, with one row of ``gradient`` each. Returns the new scalar state."""
+        """Updates the stored rows ``records`` in place. Returns the optimizer's new scalar state, such as its step."""
         layout, group, formula = head.layout, self._group, self._formula()
         if formula is None:
             return self._apply_torch(head, records, gradient)
@@ -158,7 +158,8 @@ class RowUpdate:
         self._torch.param_groups = [self._torch.defaults | group | {"params": [weight]}]
         self._torch.state[weight] = state
         with torch.no_grad():
-            inspect.unwrap(self.kind.step)(self._torch)  # without the hooks that are meant for the script's optimizers
+            # Bypasses global step hooks, which are for the script's optimizers.
+            inspect.unwrap(self.kind.step)(self._torch)
         del self._torch.state[weight]
         return state
 

@@ -20,7 +20,7 @@ from paceline.engine.checkpoint.checkpoints import Loaded
 from paceline.engine.checkpoint.safetensors import Tensor
 from paceline.engine.checkpoint.saved_rows import SavedRows
 
-_OPTIMIZER = re.compile(r"^optimizer[1-9][0-9]*\.")  # precedes the parameters of all optimizers but the first
+_OPTIMIZER = re.compile(r"^optimizer[1-9][0-9]*\.")  # name prefix of parameters of the second and later optimizers
 
 
 @dataclass(frozen=True)

@@ -44,7 +44,7 @@ def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:
     wanted = {name: f"a table of width {table.embedding_dim}" for name, table in tables.items()}
     found = {name: f"a table of width {rows.spec.width}" for name, rows in export.tables.items()}
     wanted |= {name: str(list(tensor.shape)) for name, tensor in dense.items()}
-    # non-persistent buffers; an export made from a checkpoint has them.
+    # Non-persistent buffers are ignored; an export made from a checkpoint contains them.
     unsaved = dict(model.named_buffers()).keys() - dense.keys()
     found |= {
         name: str(list(one.shape)) for name, one in export.dense.items() if name[:1] != "." and name not in unsaved

@@ -14,11 +14,11 @@ from paceline.errors import ConfigError
 Array = np.ndarray[Any, Any]
 
 SHARDS = 1024
-MAX_ADMIT = 255  # a counter of the admission sketch is one byte
-# Default and maximum; their occurrence counters take 16 MB and 2 GB.
+MAX_ADMIT = 255  # limit on ``admit``, since an id's occurrences are counted in one byte
+# Default and maximum number of distinct ids. Counting their occurrences takes 16 MB and 2 GB.
 DISTINCT_IDS, MAX_DISTINCT_IDS = 2_500_000, 330_000_000
 ITEM_BYTES = {"float32": 4, "float64": 8, "bfloat16": 2, "float16": 2}  # the dtypes that rows can have
-_SHARD_SALT = np.uint64(0xD6E8FEB86659FD93)  # makes the shard independent of the index's hash
+_SHARD_SALT = np.uint64(0xD6E8FEB86659FD93)  # decorrelates an id's shard from its position in the hash index
 _UNITS_S = {"second": 1, "sec": 1, "minute": 60, "min": 60, "hour": 3600, "day": 86_400, "week": 604_800}
 _UNITS_S |= {name + "s": size for name, size in _UNITS_S.items()} | {"s": 1, "h": 3600, "d": 86_400, "w": 604_800}
 
@@ -91,7 +91,7 @@ def shards(ids: Array) -> Array:
 
 
 def mixed(values: Array) -> Array:
-    """Hashes uint64 values by the last steps of splitmix64, as ``mix`` in row_passes.c."""
+    """Hashes uint64 values with the finalizer of splitmix64, like ``mix`` in row_passes.c."""
     values = (values ^ (values >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     values = (values ^ (values >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     result: Array = values ^ (values >> np.uint64(31))

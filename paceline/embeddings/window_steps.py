@@ -74,7 +74,7 @@ class Window:
 
     def stepped(self) -> None:
         """Resets the ids' occurrence counts after a step. The gradient stays until ``zero_grad``, as in torch."""
-        self._version = -1  # ``grad.data.zero_()`` does not change the version
+        self._version = -1  # forget the version counter: it would not show a ``grad.data.zero_()``
         self._used, self._counts = self.ids, torch.zeros_like(self.ids)
 
 
@@ -144,7 +144,7 @@ def _after(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> None:
 
 
 def _drop_replaced_state(optimizer: optim.Optimizer) -> None:
-    """Drops the rows' state if the optimizer has loaded a state_dict that has none, as from before its first step."""
+    """Drops the optimizer state stored with the rows after ``load_state_dict`` has loaded no state for them."""
     for _, weight, window in windows(optimizer):
         rows = window.rows
         if isinstance(rows, LocalRows) and rows.has_state_of(optimizer) and not optimizer.state.get(weight):
@@ -159,6 +159,6 @@ def _add_state(optimizer: optim.Optimizer, saved: dict[str, Any]) -> None:
     for _, weight, window in windows(optimizer):
         rows = window.rows
         if isinstance(rows, LocalRows) and (optimizer.state.get(weight) or not rows.has_state_of(optimizer)):
-            continue  # state that the script has loaded is in the optimizer until the next step
+            continue  # the rows hold no current state of this optimizer; loaded state is already in ``saved``
         if state := optimizer_state(rows, type(optimizer)):
             saved["state"][places[weight]] = state

@@ -34,7 +34,7 @@ def comparisons(worker: object, models: Sequence[nn.Module], tell: Callable[[str
         return []  # other workers would update the embedding rows while the check reads them
     first = FirstStep(worker, models, tell) if worker.rank == 0 else None
     found: list[BatchComparison] = [] if first is None else [first]
-    # With --assign hash or block, scripts may rightly keep per-sample state, so workers' gradients may differ.
+    # Skipped with --assign hash or block: scripts may then keep per-sample state, so workers' gradients may differ.
     if not is_alone and isinstance(job.pace, Sync) and job.data == "shared" and job.assign == "round_robin":
         # This check runs first, so that it is not started inside a process that the other check has forked.
         found.insert(0, SameSampleGradient(worker, worker.seat, models, first))

@@ -34,7 +34,7 @@ from paceline.first_step.script_copy import BATCH_NORM, CopyRecorder, can_copy, 
 from paceline.first_step.words import Told, words_for
 
 _LIMIT_S = 20.0  # time limit in seconds for all attempts of the check together
-_TRIES = 3  # number of loops in which the check is tried, since the first ones may not train
+_TRIES = 3  # number of loops over a loader in which the check is tried; the first ones may not be for training
 
 
 class Result(msgspec.Struct):
@@ -123,8 +123,10 @@ class FirstStep:
         yield from self._record.give(chain([first], given))
 
     def _choose(self, make: MakeBatch) -> BatchPart:
-        """Returns which of the samples just read the script gets in this forked copy. On the first call, runs the
-        comparison, which forks these copies; the comparing process then exits.
+        """Returns the part of the batch that the script gets in this forked copy.
+
+        The first call runs the comparison, which forks the copies. It returns only in them; the comparing process
+        exits.
         """
         if self._copy is None:
             try:
@@ -187,16 +189,15 @@ class FirstStep:
             isinstance(layer, nn.RNNBase) for model in self._models for layer in model.modules()
         ):
             return None  # with --assign block or an RNN, state between batches is expected
-        # With --assign hash, per-sample state is correct, so test with samples that the script has not seen.
+        # With --assign hash, a script may keep per-sample state, so test with samples that it has not seen.
         return OTHERS if assign == "hash" else FIRST
 
 
 def _confirmed(weights: Finding, usual: Finding) -> Finding:
-    """Verifies the finding that the loss is a weighted mean (``weights``), which came from batch halves sorted by
-    label, against the finding for unsorted halves (``usual``).
+    """Cross-checks the finding that the loss is a weighted mean over the samples.
 
-    A sorted half may have no label at all. Then too many weightings fit, and a loss that mixes samples can look like a
-    mean.
+    ``weights``: that finding, from batch halves sorted by label. ``usual``: the finding from unsorted halves. A sorted
+    half may have no label at all, and then a loss in which samples interact can look like a weighted mean.
     """
     if usual.kind == "mixes":
         return usual

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-SUMS = 64  # each tensor is compressed to this many sums of its values with random signs
+SUMS = 64  # size of a tensor's random projection: this many sums of its values, with random signs
 _LEAST = 1e-4  # relative difference below which gradients are equal
 _OF_NOISE = 10  # a difference between gradients counts only above this multiple of the noise
 
@@ -102,7 +102,7 @@ def judge(whole: Seen, first: Seen, second: Seen, swapped: Seen | None = None) -
     (p, q), *_ = np.linalg.lstsq(np.stack([a, b], 1), w, rcond=1e-9)
     shares = float(p), float(q)
     if _norm(w - p * a - q * b) / size <= max(least, 0.01 * away):
-        # The loss is a sum over the samples. If the script divides it by the usual batch size, it is a mean after all.
+        # Fitted factors of 1 mean a summed loss, which is fine if the script has divided it by the batch size.
         if max(abs(p - 1), abs(q - 1)) < 0.01:
             return Finding("equal" if whole.is_divided else "sum", away, shares)
         if abs(p + q - 1) < 1e-3:
@@ -135,8 +135,9 @@ def _are_unlike(first: Seen, second: Seen, name: str) -> bool:
 
 
 def _with_share(first: dict[str, float], second: dict[str, float], share: float) -> list[str]:
-    """Returns the expressions, such as a token count, that may be the loss's divisor: those for which the first half of
-    the batch has the fraction ``share`` of the total.
+    """Returns the expressions, such as a token count, by which the loss may have been divided.
+
+    An expression qualifies if its value for the batch's first half is the fraction ``share`` of both halves' total.
     """
     totals = {name: first[name] + second[name] for name in first.keys() & second.keys()}
     return [name for name in first if totals.get(name) and abs(first[name] / totals[name] - share) < 1e-3]

@@ -178,7 +178,8 @@ class CopyRecorder:
 
     def _end(self) -> NoReturn:
         if self._is_later and (len(self._stepped) < len(self._exchanges) or self.has_met):
-            # Send no second gradient: it is incomplete, or the script may synchronize its state with ``run.sum``.
+            # Skip the second step's gradient: not all optimizers have stepped, or the script has called ``run.sum`` or
+            # ``run.mean``, which may synchronize its state across workers.
             os._exit(0)
         if self._stepped:
             self._send()

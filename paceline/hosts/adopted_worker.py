@@ -153,7 +153,7 @@ class AdoptedWorker:
         os.write(self._log, data)
 
     def terminated(self, *, comes_again: bool) -> None:
-        """Asks all workers to stop after the same step, after a SIGTERM.
+        """Handles SIGTERM: asks all workers to stop after the same step.
 
         Kills this process instead if it may be restarted (``comes_again``) and another worker is missing already. Any
         thread may call this method.
@@ -199,7 +199,7 @@ class AdoptedWorker:
             raise SystemExit(STOPPED) from None
 
     def _leave(self, word: bytes) -> None:
-        """Reports the worker's end. After that, the end of the proxy no longer kills this process."""
+        """Reports the worker's end to its proxy. From then on, this process is not killed when the proxy exits."""
         self.is_over = True
         _die_with_the_other_end_of(self._sock, no_more=True)
         with suppress(OSError):

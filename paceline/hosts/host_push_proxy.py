@@ -1,7 +1,7 @@
 """Contributes a remote worker's gradient to a synchronous step, averaged with other workers' gradients if possible.
 
-The average is that of one host's workers, or that of all workers. For all workers, the first worker of each host
-averages a share, and the first worker on the coordinator's host writes the result to shared memory.
+The average covers either one host's workers or all workers. In the second case, the first worker of each host averages
+a shard, and the first worker on the coordinator's host writes the result to shared memory.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class HostPush:
         self._fetches = self._rank == self._first and is_asked
         self._fetch_average, self._fetch_own = fetch_average, fetch_own
         self.offers = False  # True if the worker's next gradient can be averaged with others
-        # The last average that this proxy has requested: number of the step, and weight of each worker's gradient.
+        # The last average that this proxy has requested, as (step number, each worker's averaging coefficient).
         self._local: tuple[int, list[float]] | None = None
 
     @property
@@ -93,8 +93,8 @@ class HostPush:
     def push(self, number: int, weight: float, norm: int | None = None) -> None:
         """Contributes this worker's gradient to step ``number``.
 
-        With ``norm``, the gradient is used only to compute a gradient norm; ``norm`` numbers that request. Raises
-        Aborted, WorkersLost, ConfigError.
+        If ``norm`` is given, it is the number of a request for the gradient norm, and the gradient is used only for
+        that norm. Raises Aborted, WorkersLost, ConfigError.
         """
         memory, board, rank = self._memory, self._board, self._rank
         offers = self.offers and weight > 0  # a gradient with weight 0 is never averaged
@@ -149,7 +149,7 @@ class HostPush:
         return answer
 
     def _have_offered(self, number: int, norm: int | None) -> bool | Waiting:
-        """True if all workers' gradients can be averaged, False if one cannot, a ``Waiting`` while that is unknown."""
+        """Returns whether all workers' gradients can be averaged, or a ``Waiting`` object while that is unknown."""
         if self._is_announced(number, norm):
             return True
         if norm is not None:

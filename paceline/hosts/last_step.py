@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from paceline.hosts.allreduce.mirror import Mirror
     from paceline.hosts.remote_calls import Caller
 
-_BORDER_S = 5.0  # time limit for the script's lines between ``optimizer.step()`` and the next batch
+_BORDER_S = 5.0  # how long to wait for the script to get from ``optimizer.step()`` to the next batch
 _LOOK_S = 0.02
 _NO_MIRROR = "gradients went through the coordinator, so only that machine had the optimizer's state"
 _ROWS = "a part of the embeddings' rows was on the lost machine"
@@ -110,8 +110,10 @@ class LastStep:
             raise HostError(_BEHIND)
 
     def _finish_batch(self, step: int) -> tuple[dict[str, Any], Tensors]:
-        """Returns the script's state after the last step. If the script still waits in that step, lets it continue, so
-        that it steps its learning-rate schedules."""
+        """Returns the script's state after the last step.
+
+        If the script is still blocked in ``optimizer.step()``, first unblocks it, so that it steps its LR schedulers.
+        """
         until_s = time.monotonic() + _BORDER_S
         while self._script is None and time.monotonic() < until_s:
             self._seat.end_step(step)

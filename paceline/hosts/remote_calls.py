@@ -54,7 +54,7 @@ class Caller:
         self._host = RemoteHost(rank, around, line, self.proxy)
         self.rows = RemoteRowCalls(self.proxy)
         self._local_steps = 0  # number of local steps of the first optimizer that were not reported yet
-        # optimizer steps of the coordinator that this host applies once the pending call is answered
+        # the coordinator's optimizer steps, to be repeated on this host once the pending call returns
         self._undecided: list[mirrors.Close] = []
         self._fill: Callable[[], Any] = lambda: None  # sends the initial values of new tensors if the proxy asks
         # describes the file for the trained weights; None without ``--leave``

@@ -163,7 +163,7 @@ class Proxy(ProxyPasses, ProxyCalls):
             one.local.loads.count += undone
             with one.loading():
                 self._seat.loaded(exchange)
-                one.local.loads.share_parameters()  # now: the answer to the worker must have the loaded parameters
+                one.local.loads.share_parameters()  # at once, since the reply must contain the loaded parameters
         else:
             one.take_state(state)
             self._seat.loaded_state(exchange)
@@ -305,7 +305,7 @@ class Proxy(ProxyPasses, ProxyCalls):
         total = self._line.mail.received_bytes + sent
         seat.progress.row.bytes_sent += total - self._counted_bytes
         self._counted_bytes = total
-        # the last averaging of buffers, at the end of training, does not advance the epoch count
+        # Buffers are averaged once more at the end of training. The epoch count does not show that.
         is_averaged_again = seat.over and call.is_to(Calls.end_loop)
         is_of_step = seat.batch_gradients is not None and call.is_to(
             Calls.claim_batch, Calls.store_batch, Calls.end_loop

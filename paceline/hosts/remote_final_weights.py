@@ -1,4 +1,4 @@
-"""Sends a remote worker's part of the trained weights (``--leave``) to its proxy, if this worker ends last."""
+"""Sends the proxy the tensors that it needs to save the trained model (``--leave``), if this worker ends last."""
 
 from __future__ import annotations
 

@@ -59,7 +59,7 @@ class RemoteGradients(ScriptOptimizer):
         self.make_allreduce: Callable[[], AllReduce] | None = None
         # last arguments of ``begin_average``: step number, whether to average
         self._round: tuple[int, bool] | None = None
-        # Private memory for this worker's own gradients, if the coordinator's memory must get only averages.
+        # Private buffer for this worker's own gradients. Used if only averages may go to the coordinator's memory.
         self.apart: PrivateGradient | None = None
         self.spread: Spread | None = None  # sends gradients to servers on other hosts; None if there are none
         self.is_finite = True  # False if the last gradient had NaN or infinity
@@ -151,7 +151,7 @@ class RemoteGradients(ScriptOptimizer):
             return bytes(slot.mask), counts, True
         offers = self._may_offer and self.is_finite
         if self.is_reduced and self._is_measured and (rest or has_tables(self.spec)):
-            offers = False  # no second average: the hosts have averaged this gradient for its norm
+            offers = False  # the gradient was already all-reduced to compute its norm
         is_read_by_proxies = self.shares_memory and not self.is_in_crew  # proxies send the gradients to other hosts
         if allreduce is not None and (offers or is_read_by_proxies):
             allreduce.reduce(places, is_all=True)
@@ -183,8 +183,8 @@ class RemoteGradients(ScriptOptimizer):
     def bring_local(self, notes: list[Any]) -> None:
         """Sends the result of the optimizer steps that this worker has taken without synchronizing.
 
-        ``notes``: the queued reports of these steps. The last valid step's report is flagged, so that the proxy uses
-        the result.
+        ``notes``: the queued reports of these steps. Flags the report of the last step that was not skipped, so that
+        the proxy uses the result.
         """
         for place in range(len(notes) - 1, -1, -1):
             note = notes[place]
@@ -268,7 +268,7 @@ class RemoteGradients(ScriptOptimizer):
             self.early.forget_announced()
 
     def _write_local(self) -> None:
-        """Fills the gradient buffer after unsynchronized steps: with parameters at ``--pace local``, else gradients."""
+        """Fills the send buffer after unsynchronized steps: with parameters (``--pace local``), else with gradients."""
         assert self.inner is not None
         if not self._pace.averages_parameters:
             self.inner.brought()

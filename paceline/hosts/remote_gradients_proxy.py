@@ -142,8 +142,11 @@ class ProxyGradients:
             self._coded.take_gradients(self._received.vectors)
 
     def step_locally(self, bad: int | None, mask: bytes, *, brings: bool) -> None:
-        """Prepares to count a step that the worker has already done itself. ``brings``: the worker has also sent
-        the result of its local steps. ``bad``: index of a parameter whose gradient had NaN or infinity."""
+        """Prepares to record an optimizer step that the worker has taken locally, without synchronizing.
+
+        ``brings``: True if the worker has also sent the result of its local steps. ``bad``: index of a parameter whose
+        gradient had NaN or infinity.
+        """
         parameters = self.local.parameters
         self._forget()
         if brings and self._context.job.pace.averages_parameters:

@@ -1,7 +1,7 @@
 """Averages a remote worker's gradients with those of other workers, before the coordinator gets them.
 
 The workers of a host may share one copy of the parameters. The average of their gradients is in the same memory. With
-more hosts, the first worker of each host may be a reducer, which averages a share of all gradients.
+several hosts, the first worker of each host may average one shard of the gradients for all hosts.
 """
 
 from __future__ import annotations
@@ -232,8 +232,8 @@ class RemoteHost:
         return True
 
     def check(self, one: RemoteExchange, *, is_over: bool) -> None:
-        """Leaves the all-reduce after a step if a link to another host is lost, or the all-reduce has ended, or if this
-        worker could not apply the step."""
+        """Called after a step. Leaves the all-reduce if it has ended, if a connection to another host is lost, or if
+        this worker could not apply the step."""
         if self._peers is None or one.allreduce is None or not one.is_in_crew:
             return
         is_behind = one.index in self._behind

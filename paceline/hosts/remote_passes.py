@@ -75,7 +75,7 @@ class RemoteSizes:
 
     def __init__(self, proxy: Calls) -> None:
         self._proxy = proxy
-        self.cuts = cache(self._cuts)  # cached: the batch sizes of an earlier division of an epoch never change
+        self.cuts = cache(self._cuts)  # cached, since batch sizes that were used earlier in an epoch never change
 
     def window_sizes(self, loader: int, epoch: int, deal: int) -> SizesOf | None:
         if not self._proxy.divide(loader, epoch, deal, 0):

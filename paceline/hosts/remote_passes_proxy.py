@@ -36,8 +36,10 @@ class ProxyBuffers:
                 self._line.mail.take_into(f"buffers/{index}/{place}", tensor)
 
     def send_if_due(self, passes: int, *, anyway: bool) -> bool:
-        """Sends the models' averaged buffers if an epoch has ended since the last call, or ``anyway``. True if sent.
-        ``passes``: how many epochs have ended."""
+        """Sends the models' averaged buffers if an epoch has ended since they were last sent, or if ``anyway`` is set.
+
+        Returns True if they were sent. ``passes``: the number of finished epochs.
+        """
         if not self._buffers or not (anyway or passes > self._averaged):
             return False
         self._averaged = passes
@@ -57,7 +59,7 @@ class ProxyPasses:
 
     def __init__(self, seat: LocalSeat, buffers: ProxyBuffers) -> None:
         self._seat, self._passes, self.buffers = seat, seat.passes, buffers
-        self._begun: set[int] = set()  # loaders over which an epoch has begun
+        self._begun: set[int] = set()  # data loaders that the script has begun to iterate
         # loaders that have begun a real epoch, not only one that is skipped after a resume
         self._read: set[int] = set()
 

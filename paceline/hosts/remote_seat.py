@@ -61,11 +61,11 @@ class RemoteSeat(Caller):
     """
 
     def __init__(self, line: Line, rank: int, around: Topology) -> None:
-        """Registers with the proxy. Raises NotLetIn while the coordinator takes this rank's old process for alive."""
+        """Registers with the proxy. Raises NotLetIn if the coordinator believes this rank's old process is alive."""
         super().__init__(line, rank, around)
         self.left_out: LeftOut | None = LeftOut(asked_rank=True)
         self.decided, self.loop_calls = LastDecided(self), calling(self._tell_of_loop)
-        # indices of loaders during whose last epoch the script has stepped an optimizer
+        # Indices of data loaders. A loader is included once the script steps an optimizer during its current epoch.
         self._trained_on: set[int] = set()
         self._computed_s = 0.0  # how long the script has computed before the current step
         notes = self.notes
@@ -112,7 +112,7 @@ class RemoteSeat(Caller):
 
     @property
     def averaged(self) -> dict[int, float]:
-        """Rank -> its gradient's weight in the last average. Empty without ``--layout`` or embeddings on servers."""
+        """Each rank's coefficient in the last gradient average. Empty without ``--layout`` or embedding servers."""
         return self.status.averaged
 
     @property
@@ -304,7 +304,7 @@ class RemoteSeat(Caller):
     def loaded(self, index: int) -> None:
         """Records that the script has loaded parameters.
 
-        They reach the other workers only before the next step, since a script may load averaged weights for an
+        Sending them to the other workers is deferred until the next step, since a script may load EMA weights for an
         evaluation and then restore its own.
         """
         self.exchanges[index].loads += 1

@@ -192,8 +192,8 @@ class RemoteExchange(RemoteGradients):
     def end_load(self, *, joined: bool) -> bool:
         """True if the script has loaded parameters that all workers need; False if it has restored the old ones."""
         before, self._before_loads = self._before_loads, None
-        # Equal checksums prove nothing in two cases: another worker of this host may have loaded the same values into
-        # their shared copy, or a worker that has not joined yet may have received them from the run.
+        # Unchanged checksums do not rule out a load in two cases. Another worker of this host may have loaded the same
+        # values into the shared parameters. Or this worker has not joined yet, and got these values from the run.
         is_unclear = self.host is not None or not joined
         return before is not None and (is_unclear or before != [checksum(parameter) for parameter in self.parameters])
 

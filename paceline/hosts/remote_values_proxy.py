@@ -112,9 +112,11 @@ class ProxyExchange(ProxyGradients):
     # --- the copy of the parameters on the worker's host ---
 
     def part_if_edited(self) -> None:
-        """Makes this worker leave its host's shared copy of the parameters if a script has changed parameters itself,
-        or if only other workers have loaded a checkpoint. To keep the copy, the coordinator would have to send all
-        parameters after each step."""
+        """Stops this worker from using its host's shared copy of the parameters, if that copy is out of date.
+
+        That happens if a script changes parameters outside the optimizer, or if only other workers load a checkpoint.
+        To keep the copy, the coordinator would have to send all parameters after each step.
+        """
         if self._host is None or self._forward is None or self._memory != mirrors.HOST:
             return
         slots, number = self.local.memory.slots, self.local.number
@@ -185,7 +187,7 @@ class ProxyExchange(ProxyGradients):
 
     @contextmanager
     def loading(self) -> Iterator[None]:
-        """Context manager: provides the parameters that the worker's script has loaded, for the block to share them."""
+        """Context manager: exposes the parameters that the worker has loaded, to be sent on to the other workers."""
         parameters, replica = self.local.parameters, self.local.replica
         given = [self._mail.take(f"value/{place}", one.dtype, one.shape) for place, one in enumerate(parameters)]
         # starts the tracking anew: the load may have changed any embedding row

@@ -1,4 +1,4 @@
-"""Chooses the layers of a model to spread over processes, and divides the layers among the processes."""
+"""Chooses which layers of a model to pipeline, and assigns them to the pipeline's processes."""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ def observe(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], *, 
 
     Changes the model, so call it only in a forked copy of the process, or where the changes are undone.
     """
-    model.train()  # with stages on other hosts, the first batch may be an evaluation batch
+    model.train()  # the check needs training mode, but the script's first batch may be an evaluation batch
     for tensor in {id(t): t for t in (*model.parameters(), *model.buffers())}.values():
         if isinstance(tensor, nn.Parameter):
             tensor.grad = None
@@ -77,7 +77,8 @@ def observe(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], *, 
     seen: SeenBatch = {f"{LEFT}{name}": "" for name in ends}
     seen["the random numbers of torch"] = str(steady.drawn)
     seen["the random numbers of Python"] = str(hash(random.getstate()))
-    seen["the random numbers of numpy"] = repr(np.random.get_state())  # changes with each random number
+    # The RNG state shows whether the model has drawn random numbers.
+    seen["the random numbers of numpy"] = repr(np.random.get_state())
     for name, value in reached(roots):
         if isinstance(value, Tensor):
             seen |= _told(name, value)

@@ -23,8 +23,8 @@ ComputeLayers = Callable[[dict[int, LayerCall], list[Tensor]], Tensor]
 
 
 class LayerCannotMove(Exception):
-    """Raised if layer ``number`` cannot be computed in another process. ``why`` is the reason. It is "" if the model
-    also uses the layer's output outside the next layer."""
+    """Raised if layer ``number`` cannot be computed in another process. ``why`` is the reason; "" means that the
+    layer's output is used by more than just the next layer."""
 
     def __init__(self, number: int, why: str = "") -> None:
         super().__init__(number, why)
@@ -107,7 +107,8 @@ def run_without(
     with _Deferring(layers, compute, again) as deferring:
         output = outputs_of(run())
         for placeholder in deferring.placeholders:
-            if (kept := placeholder()) is not None:  # computes surviving placeholders now, before the parameters change
+            # Computes the outputs of placeholders that are still referenced, before the parameters change.
+            if (kept := placeholder()) is not None:
                 kept.read()
     return output
 
@@ -118,7 +119,8 @@ class _Row:
     def __init__(self, x: Tensor) -> None:
         self.calls: dict[int, LayerCall] = {}  # layer index -> its recorded call
         self.given: list[Tensor] = [x]  # the first layer's input, then all other tensors that these layers got
-        self.counts: dict[int, int] = {}  # layer index -> length of ``given`` after that layer's call was recorded
+        # Layer index -> number of input tensors recorded up to and including that layer's call.
+        self.counts: dict[int, int] = {}
         self.outputs: dict[int, Tensor] = {}
         self.modes = _modes(x)  # the autograd and autocast state, which is the same for all calls of the sequence
 
@@ -162,7 +164,8 @@ class _Deferring:
             return usual(*args, **kwargs)
         home = next((parameter.device for parameter in module.parameters()), x.device if x is not None else None)
         args, kwargs = pytree.tree_map_only(Tensor, lambda tensor: tensor.to(home), outputs_of((args, kwargs)))
-        return self._call(module, usual, *args, **kwargs)  # retries with real tensors, which may be deferred again
+        # Repeats the call with real tensors instead of placeholders; that call may be deferred again.
+        return self._call(module, usual, *args, **kwargs)
 
     def _number(self, module: nn.Module, x: Tensor) -> int | None:
         """Returns the index of the pipelined layer that this call of ``module`` corresponds to, or None if the call

@@ -37,7 +37,7 @@ from paceline.layouts.stage_passes import micro_batches
 from paceline.memory.board import ReportWaiting
 
 T = TypeVar("T")
-_STATES = 4  # training memory per parameter byte: the value, its gradient and AdamW's two moments
+_STATES = 4  # training needs 4 times the parameters' memory: values, gradients and AdamW's two moments
 
 
 def devices_for(model: nn.Module, stages: int) -> list[torch.device]:

@@ -22,7 +22,7 @@ from paceline.params.table import DTYPES
 if TYPE_CHECKING:
     from paceline.network.remote_line import RemoteLine
 
-_data: Any = torch.Tensor.data  # its ``__set__`` changes ``tensor.data`` even if the tensor's class overrides ``data``
+_data: Any = torch.Tensor.data  # descriptor that sets ``tensor.data`` even if the tensor's class overrides ``data``
 
 
 @dataclass(frozen=True)
@@ -128,6 +128,7 @@ class Stage:
             for one in given
             if one is given[0] or one.requires_grad
         ]
-        for its, later in zip(back[1:], more, strict=False):  # adds the gradients from later stages
+        # Adds the later stages' gradients for inputs that several stages use.
+        for its, later in zip(back[1:], more, strict=False):
             its += later
         return note, back

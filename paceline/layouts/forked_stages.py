@@ -25,7 +25,7 @@ from paceline.memory.channel import Closed
 from paceline.memory.tensor_line import TensorLine
 
 _ALIGNED = 64
-_data: Any = torch.Tensor.data  # its ``__set__`` changes ``tensor.data`` even if the tensor's class overrides ``data``
+_data: Any = torch.Tensor.data  # descriptor that sets ``tensor.data`` even if the tensor's class overrides ``data``
 
 
 class ForkedStages:
@@ -50,11 +50,12 @@ class ForkedStages:
         return self.running.pids if self.running is not None else ()
 
     def stages_for_batch(self, *, anew: bool = False) -> tuple[RunningStages | None, str]:
-        """Returns (the stage processes for the next batch, the name of a changed value or "").
+        """Returns the stage processes for the next batch, and the name of a value that the layers read and the script
+        has changed ("" if there is none).
 
-        Forks new processes if none run, if ``anew``, or if the script has changed a value that the layers read, such as
-        a global variable. The old processes end once no batch needs them for its backward pass. If the layers read an
-        outside tensor whose gradient would be lost in another process, returns (None, that tensor's name).
+        Forks new processes if none are running, if ``anew``, or if such a value (a global variable, for example) has
+        changed. The old processes end once no batch needs them for its backward pass. If the layers read an outside
+        tensor whose gradient would be lost in another process, returns (None, that tensor's name).
 
         Also moves parameters and buffers whose storage the script has replaced back into shared memory.
         """
@@ -93,7 +94,7 @@ class ForkedStages:
         ends = lines[0][0], lines[-1][1]
         # Idle OpenMP threads keep spinning on their cores while a stage waits. GOMP_SPINCOUNT=0 would prevent this, but
         # is not set: with it, an MLP took 4 times as long on 2 threads as on 1.
-        give_back()  # otherwise each stage would keep a copy of the memory that the worker has freed
+        give_back()  # returns freed memory to the kernel, so that the forked stages do not keep copies of it
         pids = [fork(partial(self._serve, number, lines)) for number in range(1, len(lines))]
         for line in (end for pair in lines for end in pair if end not in ends):
             line.close()

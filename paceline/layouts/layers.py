@@ -51,7 +51,8 @@ class Layer:
         """Calls the layer on ``x``. ``others``: further tensors that the model passes to its layers, such as a mask."""
         tensors = [x, *others]
         args, kwargs = pytree.tree_unflatten([_read(leaf, tensors) for leaf in self._leaves], self._tree)
-        function: Any = partial(nn.Module.__call__, self.module, **kwargs)  # skips a subclass's own checkpoint() call
+        # Bypasses a subclass's ``__call__``, which may itself call checkpoint().
+        function: Any = partial(nn.Module.__call__, self.module, **kwargs)
         if self.call.reentrant is not None and torch.is_grad_enabled():
             output = checkpoint(function, *args, use_reentrant=self.call.reentrant)
         else:
@@ -129,7 +130,7 @@ def around_checkpoint() -> bool | None:
 
 
 def _record_hooks(autograd: Any) -> None:
-    """Gives PyTorch 2.6 the function ``_top_saved_tensors_default_hooks``, which came with 2.7."""
+    """Backports ``_top_saved_tensors_default_hooks`` from PyTorch 2.7 to 2.6."""
     push, pop, entered = autograd._push_saved_tensors_default_hooks, autograd._pop_saved_tensors_default_hooks, local()
 
     def enter(*hooks: Callable[[Any], Any]) -> None:

@@ -12,7 +12,7 @@ from torch import Tensor
 from paceline.layouts.layers import Layer, has_hooks, modules_of, parameters_of
 from paceline.layouts.reachable import PLAIN, parts_of, reached
 
-_MOST = 10_000  # more values take too long to compare for each batch
+_MOST = 10_000  # maximum number of tracked objects; comparing more before each batch would be too slow
 
 
 class OutsideValues:
@@ -26,7 +26,8 @@ class OutsideValues:
         buffers = [buffer for layer in layers for buffer in layer.module.buffers()]
         shared = {id(tensor) for tensor in (*parameters_of(layers), *buffers)}
         self._seen = list[tuple[str, Any, list[tuple[str, Any]]]]()
-        self.learning = ""  # the name of a tensor whose gradient would be lost in another process
+        # Name of a non-leaf tensor that the layers read; in another process, its gradient would be lost.
+        self.learning = ""
         for name, value in reached({layer.call.name: layer.module for layer in layers}):
             if not isinstance(value, PLAIN) and id(value) not in shared and len(self._seen) < _MOST:
                 self._seen.append((name, value, self._parts(value)))

@@ -58,7 +58,7 @@ class _Ran:
     nones: int = -1  # number of Nones after the tensor in the returned tuple; -1 if the module returns no tuple
     result: dict[str, Any] = field(default_factory=dict)  # size and dtype of the output tensor; empty for other outputs
     is_random: bool = False
-    is_last: bool = False  # True if the model also uses the output outside the next layer, so a pipeline must end here
+    is_last: bool = False  # True if the output is used by more than just the next layer, so a pipeline must end here
 
 
 def propose(
@@ -72,7 +72,7 @@ def propose(
 ) -> Chain:
     """Returns at least ``stages`` layers to spread over processes. Raises ConfigError if there are fewer. ``staying``:
     classes of modules that stay in the worker. ``apart``: True if stages do not share the worker's memory."""
-    model.train()  # with stages on other hosts, the first batch may be an evaluation batch
+    model.train()  # layers are traced in training mode, even if the script's first batch is an evaluation batch
     names = {module: name for name, module in model.named_modules()}
     run = partial(model.forward, *args, **kwargs)
     with torch.no_grad(), uncompiled():

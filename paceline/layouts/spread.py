@@ -1,8 +1,8 @@
 """Spreads the layers of a worker's model over a pipeline: the worker and further processes, its stages.
 
-The model's own ``forward`` runs in the worker, on the whole batch. Where it calls the layers that are spread, the batch
-passes through all processes in micro-batches (GPipe, Huang et al. 2019). So the script can use any loss and any output,
-and finds gradients in ``parameter.grad``.
+The model's own ``forward`` runs in the worker, on the whole batch. When it calls the pipelined layers, the batch passes
+through all processes in micro-batches (GPipe, Huang et al. 2019). So the script can use any loss and any output, and
+finds gradients in ``parameter.grad``.
 """
 
 from __future__ import annotations
@@ -39,13 +39,14 @@ from paceline.layouts.stage_passes import StagePasses
 from paceline.memory.board import ReportWaiting
 
 MICRO_BATCHES = 4
-# The least FLOPs per weight that a micro-batch should have; equals a linear layer on 128 rows. In smaller
-# micro-batches, reading the weights again costs more time than pipelining saves.
+# Minimum FLOPs per parameter in a micro-batch: as in a linear layer with 128 input rows. With smaller micro-batches,
+# rereading the parameters from memory costs more time than pipelining saves.
 _LEAST_OPERATIONS = 2 * 128
 # The batch numbers at which the pipeline is checked again against a single process. A check takes as long as 5 to 10
 # batches.
 _COMPARED_AGAIN = {16**power for power in range(2, 16)}
-_MOST_WORK = 0.9  # if a process has a larger share of the FLOPs, a warning says that the layout gains nothing
+# If one process does more than this fraction of the FLOPs, the user is warned that pipelining is useless.
+_MOST_WORK = 0.9
 
 # A function that runs in place of ``model(*args, **kwargs)``. Its arguments: the model, args, kwargs, and a function
 # that makes the original call.
@@ -202,7 +203,7 @@ class SpreadModel:
         except ConfigError as error:
             what = "from now on, each worker computes its model alone"
             self._tell(warning(what, why=error.why, fix="run without --layout"))
-            self._chain = self._passes = None  # the stages end when no batch needs them
+            self._chain = self._passes = None  # the stage processes exit once no pending backward pass needs them
             return
         if chain != self._chain:
             self.use(model, chain)

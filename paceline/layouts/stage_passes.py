@@ -52,9 +52,10 @@ class StagePasses:
         self.dropped: list[int] = []  # IDs of finished forward passes, whose activations the stages may free
         self._unread = 0  # micro-batches whose gradients the worker has not received yet
         self._modes = read_modes(layers)
-        # Makes autograd reach the stages on other hosts, even if no parameter in the worker needs a gradient.
+        # A dummy input, so that backward reaches the remote stages even if no local parameter needs a gradient.
         self._anchor = torch.zeros((), requires_grad=remote is not None)
-        self._changed_at = 0  # number of the last batch before which the script changed a value that the layers read
+        # Number of the last batch at which a value that the layers read, such as a global, had changed.
+        self._changed_at = 0
         self._is_told = False
         self._always_anew = False
 
@@ -129,9 +130,9 @@ class StagePasses:
     def _begin(self) -> tuple[Any, Any]:
         """Returns (the stages for this batch, the previous stages). The first is None if the worker must compute alone.
 
-        Forked stages go stale if the script changes state that cannot be tracked. So batches 2, 4, 8, ... fork new
-        stages, and the previous stages compute one micro-batch for comparison. For all other batches, the second value
-        is None.
+        Forked stages can miss a change that the script makes to its state. To detect this, new stages are forked at
+        batches 2, 4, 8, ..., and the previous stages compute one micro-batch for comparison. For all other batches, the
+        second value is None.
         """
         if self._stages is None:
             self._stages = ForkedStages(self._layers, self._bounds)
@@ -215,8 +216,9 @@ class _MicroBatch(torch.autograd.Function):
     gradients.
 
     Autograd runs the newest nodes first. So the worker runs backward through its own layers for this micro-batch while
-    the stages work on the next one. ``token`` is a dummy tensor that makes the backward pass of ``_Whole``, which sends
-    the output's gradient, run first. ``tensors``: the ``sent`` inputs of the first stage, then the stages' parameters.
+    the stages work on the next one. ``token``: a dummy tensor that orders the backward pass, so that the output's
+    gradient is sent to the stages first. ``tensors``: the ``sent`` inputs of the first stage, then the stages'
+    parameters.
     """
 
     @staticmethod
@@ -253,7 +255,8 @@ def micro_batches(given: Sequence[Tensor], by_sample: Sequence[bool] | None, par
     ``by_sample`` is None, the batch is not split."""
     rows = 1 if by_sample is None else len(given[0])
     parts = max(min(parts, rows), 1)
-    flags = [True, *(by_sample or [False] * len(given[1:]))]  # longer than ``given`` if the model has skipped layers
+    # For each tensor, whether to split it. Has surplus items if the model has skipped layers.
+    flags = [True, *(by_sample or [False] * len(given[1:]))]
     pieces = [
         tensor.tensor_split(parts) if parts > 1 and flag and len(tensor) == rows else [tensor] * parts
         for tensor, flag in zip(given, flags, strict=False)

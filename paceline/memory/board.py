@@ -32,9 +32,9 @@ from paceline.protocol.rounds import AWAY, LEFT, NEVER, NOT_PARKED, Waiting
 
 MAGIC = 0x31304C4341504C43
 MAX_LOADERS = 1024  # many, since some scripts wrap a new DataLoader for every epoch
-COLLECTIVES = MAX_LOADERS - 1  # not a loader: this index counts collective calls, such as run.wrap
-# Values of ``Board.asleep``. A process waits for: other workers or servers, the worker that it belongs to, its pipeline
-# stages, or another data owner's process (vertical federated learning).
+COLLECTIVES = MAX_LOADERS - 1  # a reserved loader index, whose epoch counter counts collective calls such as run.wrap
+# Values of ``Board.asleep``, which say what a process waits for. In order: other workers or servers, the worker that it
+# serves, its pipeline stages, another data owner's process (vertical federated learning).
 AWAITS_OTHERS, AWAITS_ITS_WORKER, AWAITS_ITS_STAGES, AWAITS_A_PARTY = 1, 2, 3, 4
 _LINE = 8  # words in a cache line; each member's counter has its own cache line
 _SPINS = 40
@@ -119,7 +119,8 @@ class Board(rounds.BoardState):
     crew = _word(12)  # encodes which parameter servers apply gradients now (protocol/crew.py)
     width = _word(13)
     kept_servers = _word(14)  # number of servers that stay; servers with higher ranks should leave
-    doublings = _word(15)  # how many times ``--adapt pace`` has doubled S of ``--pace bounded:S``, or H of ``local:H``
+    # how many times ``--adapt pace`` has doubled the staleness bound or the number of local steps
+    doublings = _word(15)
 
     # Each array below has a value for each worker.
     gone = _column()
@@ -146,8 +147,8 @@ class Board(rounds.BoardState):
     adopted_workers = _column()  # process ID of a worker that torchrun or Ray has started on this host, else 0
 
     exits = _column(1)
-    # 1 if ``out`` must be recomputed when the lock is released; 0 while it is up to date and no worker waits at an
-    # epoch's end
+    # 1 if ``out``, the set of workers that steps do not wait for, must be recomputed when the lock is released. Stays 1
+    # while any worker waits at the end of an epoch.
     roll_is_due = _column(1)
 
     # Each array below has one or more values for each DataLoader.
@@ -158,7 +159,7 @@ class Board(rounds.BoardState):
     drained = _watched(MAX_LOADERS)
     deals = _watched(MAX_LOADERS * PASSES)
     lost = _watched(MAX_LOADERS * PASSES)
-    # the batch sizes that ``--balance`` has given the workers
+    # each worker's batch size, as adjusted to its speed by ``--balance``
     windows = _watched(lambda workers, _: Windows.words_needed(workers))
     _shares = _watched(lambda workers, _: MAX_LOADERS * PASSES * words_of_shares(workers))
     _outs = _watched(lambda workers, _: MAX_LOADERS * PASSES * workers)
@@ -169,7 +170,8 @@ class Board(rounds.BoardState):
     asleep = _column(lambda workers, servers: workers + servers)
     # dummy target: processes that are neither worker nor server write here instead of to ``asleep``
     _spare = _column(1)
-    _counters = _column(lambda workers, servers: (workers + servers + 1) * _LINE)  # processes sleep until these change
+    # a futex counter for each process: it is incremented to wake the processes that wait for that one
+    _counters = _column(lambda workers, servers: (workers + servers + 1) * _LINE)
 
     _records = _column(lambda workers, _: words_of_records(workers))
     _accounts = _watched(ACCOUNTS_WORDS)
@@ -180,7 +182,8 @@ class Board(rounds.BoardState):
         assert words[0] == MAGIC, "not a board"
         self._memory = memory
         self._view(words, memoryview(memory).cast("d"), segment.address(memory), words[1], words[2])
-        self.cores = usable_cores()  # ``wait`` busy-waits only if each process has one of these cores; 0: it never does
+        # usable CPU cores; ``wait`` spins only if there is a core for every process, so 0 disables spinning
+        self.cores = usable_cores()
 
     def _view(
         self, words: memoryview[int], floats: memoryview[float], address: int, workers: int, servers: int
@@ -196,13 +199,13 @@ class Board(rounds.BoardState):
         self.accounts = StopAccounts(self._accounts)
         self.records = Records(self.recorded, self._records)
         self.shares = Shares(self.deals, self.lost, self._shares, self._outs, workers)
-        self._asleep = self._spare  # where this process writes what it waits for
-        # Hooks of ``wait``: it calls ``on_alarm`` after each ``alarm``, and publishes the result of ``waits_for`` while
-        # it sleeps.
+        self._asleep = self._spare  # the shared integer in which this process publishes what it waits for
+        # Callbacks of ``wait``. ``on_alarm`` runs when another process has called ``alarm``. ``waits_for`` returns what
+        # this process waits for, which is published while it sleeps.
         self.on_alarm: Callable[[Callable[[], object]], None] = lambda ask: None
         self.waits_for: Callable[[], int] = lambda: AWAITS_OTHERS
         self.waited_s = 0.0  # how long this process has waited in ``wait``
-        self._heard = 0  # how many alarms there had been when this process last called ``on_alarm``
+        self._heard = 0  # the count of wake-up requests (``alarm``) that this process has already handled
 
     @staticmethod
     def create(workers: int, servers: int, *, places: tuple[int, int] | None = None) -> int:
@@ -262,7 +265,7 @@ class Board(rounds.BoardState):
             self._asleep[0] = 0
 
     def is_awaited(self, member: int) -> bool:
-        """True if some worker waits for other processes while the worker or server ``member`` does not."""
+        """True if some worker waits for other workers or servers, and the process ``member`` is not in such a wait."""
         return self.asleep[member] != AWAITS_OTHERS and any(word == AWAITS_OTHERS for word in self.asleep[: self.width])
 
     def publish(self, number: int) -> None:

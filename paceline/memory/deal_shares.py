@@ -14,12 +14,13 @@ from paceline.protocol.log import from_masks, to_masks
 from paceline.protocol.rounds import place_of
 
 PASSES = 2  # how many epochs of each loader the board stores
-_COUNT_BITS = 41  # a lost worker's number of trained batches is stored in this many low bits of an integer
+# number of low bits that hold a lost worker's count of trained batches; the high bits say when it was lost
+_COUNT_BITS = 41
 
 
 def words_of_shares(workers: int) -> int:
-    """Returns how many 64-bit words store one epoch's division of batches among workers: the epoch's number, the number
-    of its first division, and a bit for each worker (1: it gets batches)."""
+    """Returns how many 64-bit words are needed to record which workers share an epoch's batches: two for counters, then
+    a bit for each worker."""
     return 2 + -(-workers // 64)
 
 

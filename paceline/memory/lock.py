@@ -15,7 +15,8 @@ from types import TracebackType
 
 from paceline.memory.journal import Journal
 
-_TRIES = 30  # attempts to take the lock before sleeping: the lock is usually held for less time than waking up takes
+# attempts to take the lock before sleeping; the holder usually releases it sooner than a sleeper could wake up
+_TRIES = 30
 _RETRY_S = 0.002
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock of 64-bit Linux: type, whence, start, length, pid
 

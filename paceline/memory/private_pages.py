@@ -68,7 +68,7 @@ class PrivatePages:
         firsts |= 0
 
     def drop(self, spans: Iterable[Span]) -> None:
-        """Forgets what this process has written to these pages: they show the shared memory again."""
+        """Discards this process's writes to these pages, so that they show the shared memory's contents again."""
         for span in spans:
             start, stop = self._pages(span)
             check(libc().madvise(start, stop - start, mmap.MADV_DONTNEED))

@@ -12,9 +12,10 @@ def words_of_records(workers: int) -> int:
 
 class Records:
     def __init__(self, newest: memoryview[int], words: memoryview[int]) -> None:
-        """``newest``: for each worker, its newest record's number, with the record's length in the lowest 16 bits.
-        ``words``: shared memory for the records."""
-        # only writes to ``newest`` need release semantics
+        """``newest`` has an integer for each worker: the sequence number of its newest record << 16 | the record's
+        length in bytes. ``words``: shared memory for the records."""
+        # Accesses to ``words`` need no memory ordering: a record becomes visible only through the later write to
+        # ``newest``.
         self._newest, self._words = newest, getattr(words, "raw", words)
 
     def write(self, worker: int, record: bytes) -> None:

@@ -1,4 +1,5 @@
-"""Records which workers synchronous steps wait for. No other file updates ``Board.out``, where steps read this.
+"""Keeps track of the workers that a synchronous step must wait for. Only this module updates ``Board.out``, which marks
+the other workers.
 
 A process changes the status board under the run's lock: it begins to wait at an epoch's end, finishes an epoch, returns
 batches, or marks a worker as dead. When it releases the lock, it recomputes ``Board.out`` for all workers
@@ -27,7 +28,7 @@ class Roll:
         update = WeakMethod(self._update)
         gone = board.layout["gone"]
         self._gone = board.journal.watch(0, gone.start, gone.stop)
-        # Update ``Board.out`` only after changes are committed, since steps read it without the lock.
+        # Update ``Board.out`` only after the journal has committed, since workers read it without the lock.
         board.journal.publish.append(lambda: alive() if (alive := update()) else None)
 
     def park(self, worker: int, place: int) -> None:
@@ -56,13 +57,13 @@ class Roll:
         board = self._board
         if not board.roll_is_due[0]:
             return
-        # Read this first: the launcher may reset a dead worker's ``parked`` without the lock, and the next holder of
-        # the lock must then recompute ``out``.
+        # Check for waiting workers before recomputing ``out``. The launcher may clear a dead worker's ``parked`` at any
+        # time without the lock, and the next holder of the lock must then recompute ``out`` again.
         is_any_parked = any(is_parked(board.parked[worker]) for worker in range(board.width))
         now = who_is_out(board)
         changed = [worker for worker, is_out in enumerate(now) if is_out != bool(board.out[worker])]
-        # Add workers to the step before removing any. Otherwise the step could close in between, without the added
-        # workers.
+        # First include workers in the step, then exclude others. In the opposite order the step could complete in
+        # between, without the newly included workers.
         for worker in changed:
             if not now[worker]:
                 board.out[worker] = 0

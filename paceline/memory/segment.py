@@ -18,8 +18,8 @@ from paceline.errors import HostError
 from paceline.memory.machine_limits import available_bytes
 from paceline.memory.system_calls import last_error, libc, memfd_create, seal_size
 
-# Ranges of shared memory that are divided into an area for each worker: (start, bytes of an area, number of areas).
-# An area is reserved when its worker starts. With 0 areas, nothing is reserved: pages take memory when written.
+# Parts of shared memory that hold one area per worker, each as (start, bytes per area, number of areas). A worker's
+# area is allocated when the worker starts. With 0 areas, pages are allocated only when they are written.
 Stripes: TypeAlias = "Sequence[tuple[int, int, int]]"
 Memory: TypeAlias = "mmap.mmap | memoryview"
 

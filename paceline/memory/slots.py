@@ -65,7 +65,7 @@ class Spec(msgspec.Struct, frozen=True):
     shares: int = 0  # the most workers or servers among which the update of the parameters can be divided
     hosts: int = 1  # number of hosts with parameter servers
     stamps: bool = False  # True: record which step last changed each row of an embedding table
-    together: bool = False  # True if one process updates all parameters in one call
+    together: bool = False  # True if a single process must update all parameters in one call
     attributes: bytes = b""  # encoded attributes of the user's optimizer, for parameter servers
     groups: str = ""  # backend of the process groups that average gradients; "": shared memory averages them
     batches: int = 0  # ``--batches-per-step``; 0 without it
@@ -174,22 +174,25 @@ class ExchangeMemory:
         self.pushed = column()  # each worker's last step for which its gradient is complete
         self.stepped = column(spec.workers + spec.servers)  # the last step that each worker or server has applied
         self.asked = column()  # number of the last gradient norm that each worker has requested (``rounds.NORMS``)
-        self.answered = column()  # number of the last gradient norm for which each worker has computed its shard's term
+        # for each worker, the last gradient norm request for which it has computed its shard's partial norm
+        self.answered = column()
         self._loads_at = place
         self.loads: log.Words = column(1)  # number of checkpoints loaded into this memory
         self.since = column()  # the first step or log entry that includes each worker's current process
-        self.attached = column()  # each worker's count of deaths when its current process mapped this memory
+        self.attached = column()  # how many times each worker had died when its current process mapped this memory
         self.crew = column(1)  # number of servers that applied the last step
         self.ready = column()  # how many buckets of each worker's next gradient are in shared memory already
-        # Used if a host's workers send one averaged gradient (protocol/hosts/host_pushes.py). ``offered``: whether each
-        # worker's gradient is ready for that. ``brought``: the version of the parameters that its host was sent.
+        # Used if a host's workers send one averaged gradient (protocol/hosts/host_pushes.py). For each worker,
+        # ``offered`` says whether its gradient is ready to be averaged, and ``brought`` which parameter version was
+        # sent to its host.
         self.offered = column()
         self.brought = column()
         # ID of the last request for the remote servers' values, then for each server the last ID that it has answered.
         self.fetched = column(1 + spec.servers)
         self.stages = column()  # state of each worker's last all-reduce on its device: ``Attempt.word``
         self.early = column()  # status of each worker's all-reduce during backward (protocol/early_averages.py)
-        # For each worker: 1 + the step of the parameters on its device, or in its host's replica; 0 if it has none.
+        # For each worker: 1 + the step whose parameters it holds on its device or in its host's replica; 0 if it holds
+        # none.
         self.held = column()
         # Three values: the number of failed all-reduces; 1 + the step of the parameters in shared memory; 1 + the step
         # whose parameters a worker waits for.
@@ -225,7 +228,8 @@ class ExchangeMemory:
     # --- what workers have sent with their last gradients ---
 
     def data_position(self, worker: int, last: int = NEVER) -> tuple[int, int]:
-        """Returns (ID of the epoch, batches read) as of the worker's last gradient, or step ``last`` if earlier."""
+        """Returns the worker's position in its data, (ID of the epoch, batches read), at the step of its last gradient,
+        but no later than step ``last``."""
         return self.slots[worker].place(min(self.pushed[worker], last))
 
     def losses(self, workers: Sequence[int]) -> list[tuple[float, float, int]]:
@@ -233,7 +237,8 @@ class ExchangeMemory:
         return [(*self.slots[w].loss(self.pushed[w]), self.slots[w].steps(self.pushed[w])) for w in workers]
 
     def requests(self, workers: Sequence[int]) -> int:
-        """Returns the strongest request that these workers sent with their gradients: continue, checkpoint, or stop."""
+        """Each worker's gradient carries a request: continue, save a checkpoint, or stop. Returns the one with the
+        highest priority among these workers."""
         return max(self.slots[w].then(self.pushed[w]) for w in workers)
 
     @staticmethod

@@ -30,7 +30,7 @@ _CALLED, _PLACE, _EPOCH, _TRAINS, _INTEGERS, _OTHERS, _SINCE, _DEATHS, _TEXT = r
 
 @dataclass(frozen=True)
 class Numbers:
-    """The numbers that a worker passes to ``run.sum``, or their total. ``others``: all that are not integers."""
+    """The numbers that a worker passes to ``run.sum``, or their total. ``others``: the floating-point numbers."""
 
     integers: npt.NDArray[np.int64]
     others: npt.NDArray[np.float64]
@@ -79,7 +79,8 @@ class SumsMemory:
         self._texts = [data[texts + worker * _TEXT_BYTES :][:_TEXT_BYTES] for worker in range(workers)]
         slots, totals = _starts(workers)
         self._slots = [data[slots + worker * MOST_BYTES :][:MOST_BYTES] for worker in range(workers)]
-        # Two buffers for results. Each is (size of the results file and each worker's last finished call, the sum).
+        # Two buffers, used in turn for the sums. Each has a header (the size of the results file, then the number of
+        # each worker's last finished call) and the summed values.
         starts = (totals, totals + _total_bytes(workers))
         self._totals = [(words[start // 8 :][: 1 + workers], data[start + 8 * (1 + workers) :]) for start in starts]
 
@@ -166,7 +167,7 @@ def size_bytes(workers: int) -> int:
 
 
 def by_place(workers: int) -> tuple[tuple[int, int, int], ...]:
-    """Returns the range of the memory that has an area for each worker: (offset, bytes of an area, number of areas)."""
+    """Returns where the workers' input numbers are in this memory: (offset, bytes per worker, number of workers)."""
     return ((_starts(workers)[0], MOST_BYTES, workers),)
 
 

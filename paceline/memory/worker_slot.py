@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 # Positions of words in a gradient's header. A slot has two headers, for odd and even steps: a fast worker may write the
 # next step's header before a slow worker has read the last step's. No worker can be two steps ahead.
 _NUMBER, _WEIGHT, _LOSS, _SAMPLES, _THEN, _STEPS, _CREW, _AVERAGED_IN, _FACTOR, _MIRRORED = range(10)
-# Positions of the words after the two headers: hyper-parameters, norm, positions in the data, and the steps before
-# which the script changed parameters itself.
+# Word offsets of the fields after the two gradient headers: hyper-parameters, gradient norm, positions in the data, and
+# the step numbers at which the script modified parameters in place.
 _SETTINGS, _NORM, _POSITIONS, _EDITS = 20, 22, 23, 29
 HEADER_WORDS = 32
-# the header word _STEPS has the number of local steps in this many low bits; above them is ``Board.doublings``
+# a header word packs two counts: local steps in this many low bits, and ``Board.doublings`` in the high bits
 _DOUBLINGS = 56
 
 
@@ -35,7 +35,7 @@ def _integer(word: int) -> Callable[[Slot, int], int]:
 
 
 class GradientSlot:
-    """One gradient and its weight in the average, in area ``number`` of an optimizer's shared memory."""
+    """A gradient and its factor in the weighted average, stored in area ``number`` of an optimizer's shared memory."""
 
     def __init__(self, memory: Memory, number: int, layout: Layout, spec: Spec) -> None:
         count, self._table = len(spec.table.entries), spec.table
@@ -49,7 +49,8 @@ class GradientSlot:
             for param, place in layout.rows.items()
         }
         self.gradient = carve_vectors(whole, layout.gradient, spec.table.sizes)  # flat vectors, padded with zeros
-        # A flag for each block of the float32 gradient: 1 if the block is known to be zero (params/gradients.c).
+        # A flag for each fixed-size chunk of the float32 gradient: 1 if the chunk is known to be all zeros
+        # (params/gradients.c).
         self.is_zero = carve(whole, torch.uint8, layout.is_zero, layout.zero_flags)
 
     def weight(self, number: int) -> float:
@@ -94,7 +95,8 @@ class Slot(GradientSlot):
     # --- the header of the gradient for step ``number``, the worker's last or second to last ---
 
     then = _integer(_THEN)  # the worker's request to continue, save a checkpoint or stop after the step
-    # Encodes which servers apply the step (protocol/crew.py). Only the value of the step's lowest rank is valid.
+    # Encodes which servers apply the step (protocol/crew.py). Only the value from the step's lowest-ranked worker
+    # counts.
     crew = _integer(_CREW)
 
     def steps(self, number: int) -> int:
@@ -102,8 +104,8 @@ class Slot(GradientSlot):
         return self._words[_header(number) + _STEPS] & (1 << _DOUBLINGS) - 1
 
     def doublings(self, number: int) -> int:
-        """Returns how many times the number of local steps is doubled after this step (``Board.doublings``). Only the
-        step's lowest-ranked worker has the valid value."""
+        """Returns how many times ``--adapt`` has doubled the number of local steps, as it applies after this step. Only
+        the value from the step's lowest-ranked worker counts."""
         return self._words[_header(number) + _STEPS] >> _DOUBLINGS
 
     def withdraw(self, number: int) -> int:
@@ -115,8 +117,8 @@ class Slot(GradientSlot):
         return max((step for step in steps if step < number), default=0)
 
     def forget_after(self, number: int) -> None:
-        """Forgets the data positions that were stored with gradients after step ``number``, which no step has used.
-        Otherwise ``withdraw`` could return such a gradient's step, and its batches would count as trained on."""
+        """Forgets the worker's data positions for steps after ``number``, whose gradients were never applied. Otherwise
+        their batches could later count as trained on."""
         for start in (_POSITIONS, _POSITIONS + 3):
             if self._words[start] > number:
                 self._words[start] = 0
@@ -133,7 +135,8 @@ class Slot(GradientSlot):
         return self._words[_header(number) + _NUMBER] == number
 
     def write_pushed_in(self, number: int) -> None:
-        """Records that step ``number``, at which the resumed checkpoint was saved, included this worker's gradient."""
+        """Records that this worker contributed a gradient to step ``number``, the step of the checkpoint that the run
+        resumes from."""
         self._words[_header(number) + _NUMBER] = number
 
     def loss(self, number: int) -> tuple[float, float]:
@@ -238,7 +241,7 @@ class Edits:
 
     @property
     def number(self) -> int:
-        """The step before which the script changed parameters itself; 0 if it did not."""
+        """The number of the step that follows the script's in-place change of parameters; 0 if there was no change."""
         return self._words[0]
 
     def write(self, mask: bytes, parameters: Sequence[torch.Tensor]) -> None:

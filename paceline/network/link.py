@@ -100,7 +100,8 @@ class Link:
         self._incoming = Incoming()
         self._pulse = Heartbeat(patience, end.clock())
         self._connection: Connection | None = None
-        # The peer's new TCP connections, kept until it has opened both: direction -> (number of the attempt, socket).
+        # Direction -> (number of the connection attempt, socket). The peer opens one TCP connection per direction, and
+        # each waits here until the other has arrived.
         self._offers: dict[int, tuple[int, socket.socket]] = {}
         self._pending: Connection | None = None  # a new connection that the reading thread does not use yet
         self._why_cut = ""
@@ -243,7 +244,8 @@ class Link:
             self._cut(cut, "the peer has connected again")
 
     def _take_offers(self) -> list[socket.socket]:
-        """Removes and returns the peer's new, still unused TCP connections, UP first. The caller must close them."""
+        """Removes and returns the sockets that the peer has opened but the link does not use yet. The caller must close
+        them."""
         offers, self._offers = self._offers, {}
         return [offers[lane][1] for lane in (UP, DOWN) if lane in offers]
 
@@ -316,7 +318,7 @@ class Link:
                 self._changed.notify_all()
                 if self._closing:  # the writing thread waits for the last acknowledgement to send the closing frame
                     self._has_work.notify()
-            # Count the message before the application gets it, so that an immediate answer also acknowledges it.
+            # Mark the message as received before delivering it, so that an immediate reply carries its acknowledgement.
             if received is not None:
                 self._incoming.receive(header.number, header.body_bytes + header.payload_bytes)
             elif header.kind == wire.MESSAGE:

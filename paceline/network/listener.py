@@ -29,8 +29,8 @@ logger = logging.getLogger(__name__)
 
 MAX_HALF_OPEN = 64
 MAX_GREETING_BYTES = 64 * 1024
-LOG_AGAIN_S = 10.0  # a refusal for the same reason is logged again only after this time
-MAX_LOGGED = 16  # the most refusals logged in LOG_AGAIN_S seconds, whatever their reasons
+LOG_AGAIN_S = 10.0  # seconds before a refused connection is logged again with the same reason
+MAX_LOGGED = 16  # at most this many refused connections are logged in LOG_AGAIN_S seconds
 _BACKLOG = 256
 _TLS_BEGINS_BYTES = 5  # size of a TLS record's header
 _TCP_INFO_RECEIVED = struct.Struct("=128xQ")  # linux/tcp.h: tcpi_bytes_received

@@ -35,7 +35,8 @@ PATIENCE = LinkLimits(heartbeat_s=0.5, silence_s=30.0, give_up_s=5.0)
 PIECE_BYTES = 2 * 2**20
 # Tensors of up to this many bytes are batched into one message, which is faster than a message for each.
 LETTER_BYTES = 128 * 1024
-# Limit in bytes for received tensors that this process has not read yet. A peer may announce a wrong size.
+# Limit in bytes for received tensors that this process has not read yet. Guards against a peer that announces a wrong
+# size.
 MOST_BYTES = 2**38
 
 SentState = list[tuple[nn.Parameter, dict[str, Any]]]  # each parameter with its optimizer state
@@ -266,7 +267,7 @@ def without_values(prefix: str, told: Any, parameters: Sequence[nn.Parameter]) -
     if not told:
         return []
     document, described = _validated(prefix, told)
-    # Check the size here. Meta tensors take no memory, so a wrong size would cause no error later.
+    # Check the size explicitly: meta tensors allocate no memory, so an absurd size would not fail by itself.
     counts = [math.prod(max(size, 1) for size in shape) for _, shape in described.values()]
     if sum(n * DTYPES[dtype].itemsize for n, (dtype, _) in zip(counts, described.values(), strict=True)) > MOST_BYTES:
         raise ConfigError(f"received a {prefix} of more than {MOST_BYTES >> 30} GB")

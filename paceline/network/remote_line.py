@@ -32,7 +32,7 @@ Address = tuple[str, int]
 
 
 class LineMessage(msgspec.Struct, frozen=True, tag="said"):
-    """A message with tensors. If they have at most PIECE_BYTES in all, they are in its payload, each aligned to 16
+    """A message with tensors. If their total size is at most PIECE_BYTES, they are in its payload, each aligned to 16
     bytes. Otherwise they follow in ``LinePiece`` messages."""
 
     note: TensorNote
@@ -100,7 +100,7 @@ class RemoteLine:
 
     @property
     def has_more(self) -> bool:
-        return False  # nothing is buffered unseen: select() reports ``fileno`` as readable while any message waits
+        return False  # callers can rely on select(): ``fileno`` is readable whenever a message is waiting
 
     @property
     def peer_left(self) -> bool:

@@ -22,7 +22,8 @@ from paceline.network.tensor_commands import ParameterState, Which
 from paceline.params.packing import Tensors, pack, unpack
 
 _data: Any = torch.Tensor.data
-# Tensor methods that read only metadata, such as the shape. ``_VALUES``: the attributes that read the tensor's values.
+# ``_DESCRIBING``: tensor methods that read only metadata, such as the shape. ``_VALUES``: tensor attributes that read
+# the values.
 _DESCRIBING = {
     *("size", "dim", "ndimension", "numel", "nelement", "element_size", "stride", "storage_offset", "get_device"),
     *("is_floating_point", "is_complex", "is_signed", "is_contiguous", "is_shared", "is_pinned", "is_inference"),

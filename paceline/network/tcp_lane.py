@@ -16,7 +16,8 @@ from paceline.network.wire import Stream
 from paceline.protocol.frame import FrameError
 
 UP, DOWN = 0, 1  # a link's two TCP connections: the process that connects writes on UP, and reads on DOWN
-AT_ONCE_BYTES = 160 * 1024  # ``Link.send`` leaves larger messages to the link's writing thread
+# By default ``Link.send`` hands messages larger than this to the writing thread instead of writing them itself.
+AT_ONCE_BYTES = 160 * 1024
 _COPIED_BYTES = 15 * 1024  # at most this many bytes of a payload are sent in the same TLS record as the frame's header
 _PIECE_BYTES = 256 * 1024  # the most bytes of a payload that one call writes; each call has a timeout
 _RECORD_BYTES = 16 * 1024  # the largest TLS record
@@ -41,8 +42,8 @@ class OutLane:
         self._closed = False
 
     def takes_at_once(self, size_bytes: int) -> bool:
-        """True if writing this many bytes would not block. Counts on half of the send buffer; the kernel uses the
-        rest."""
+        """True if writing this many bytes would not block. Assumes that half of the send buffer is usable, since the
+        kernel needs the rest."""
         import fcntl  # not imported at the top of the file, since Windows has no fcntl
         import termios
 

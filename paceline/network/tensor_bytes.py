@@ -13,7 +13,7 @@ from paceline.engine.checkpoint import safetensors
 def as_bytes(tensor: Tensor) -> memoryview:
     """Returns a CPU tensor's memory as writable bytes. Copies the tensor if it is not contiguous."""
     flat = tensor.detach().contiguous().reshape(-1)
-    flat = flat.as_strided(flat.shape, (1,))  # ``view`` refuses the stride that a single element may have
+    flat = flat.as_strided(flat.shape, (1,))  # a one-element tensor may have any stride, but ``view`` needs stride 1
     array: Any = flat.view(torch.uint8).numpy()
     return memoryview(array) if flat.numel() else memoryview(b"")
 

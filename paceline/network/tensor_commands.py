@@ -39,7 +39,8 @@ class Norm(msgspec.Struct, frozen=True):
     order: float
     chosen: bytes  # a byte for each parameter: 1 if its gradient is part of the norm
     averaged: dict[int, float]  # worker -> weight of its gradient in the average
-    total: float = 0.0  # the earlier pipeline stages' result: their sum, or their largest ``|g|``
+    # the partial norm from earlier pipeline stages: their sum of ``|g| ** order``, or their largest ``|g|``
+    total: float = 0.0
 
 
 def encode(told: Any) -> bytes:

@@ -24,12 +24,13 @@ MAX_PAYLOAD = 16 * 2**20
 _HEADER = struct.Struct("<4sBBHIIQQQQI")
 _CRC_BYTES = 4
 HEADER_BYTES = _HEADER.size
-# the checksum adds up rows of this many 8-byte words; a prime, so that damage every 4 KiB hits different columns
+# The checksum reads the payload as a matrix with this many 64-bit columns, and sums each column. The number is prime,
+# so that errors repeating every 4 KiB fall into different columns.
 _COLUMNS = 509
-_FEW_ROWS = 4  # a payload with fewer rows than this (of _COLUMNS words each) gets a plain CRC-32 as its checksum
+_FEW_ROWS = 4  # payloads shorter than this many rows of _COLUMNS 64-bit words get a plain CRC-32 as their checksum
 _BUFFER_BYTES = 4096  # size of the read buffer for headers and messages; a larger one would copy more of each payload
 
-MESSAGE, PULSE, BYE = 1, 2, 3  # kinds of frames; a pulse is a heartbeat with an acknowledgement
+MESSAGE, PULSE, BYE = 1, 2, 3  # frame types; PULSE is a heartbeat that carries an acknowledgement
 ANSWER, SUMMED = 1, 2  # a frame's flags. ANSWER: acknowledge it soon. SUMMED: its payload has a checksum.
 
 

@@ -27,7 +27,7 @@ Vectors = Mapping[str, torch.Tensor]
 
 class SlotGradient(Protocol):
     """A worker's gradient in shared memory: flat vectors, and the row numbers of sparse gradients (params/rows.py). An
-    optional attribute ``is_zero`` flags the blocks of values that are all zero.
+    optional attribute ``is_zero`` has a flag for each fixed-size run of values: 1 if all are zero.
     """
 
     gradient: dict[str, torch.Tensor]
@@ -36,7 +36,7 @@ class SlotGradient(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Average:
-    """A weighted mean of gradients that is not computed yet. ``shares``: the weights, which sum to one. ``factor``
+    """A weighted mean of gradients that is not computed yet. ``shares``: the coefficients, which sum to one. ``factor``
     scales the result. ``computed_on`` (the parameters that a stale gradient was computed on) and ``strength`` are for
     delay compensation.
 
@@ -79,7 +79,7 @@ class Averaging:
         return [_mean(gradients, average.shares, average.factor) for gradients in zip(*given, strict=True)]
 
     def unaveraged(self, average: Average) -> Unaveraged:
-        """Returns the workers' gradients and weights for the C optimizer step (steps.c), which averages them itself."""
+        """Returns the workers' gradients and their coefficients for steps.c, which averages them during the step."""
         hosts = [average]
         if any(isinstance(one, Average) for one in average.sources):
             hosts = [one if isinstance(one, Average) else Average([one], [1.0]) for one in average.sources]
@@ -117,7 +117,7 @@ class Averaging:
         return values.as_strided(entry.shape, entry.stride, values.storage_offset()) if self._whole else values
 
     def rows(self, average: Average) -> Rows:
-        """Returns the averaged sparse gradient of this object's single range of rows, renumbered from 0."""
+        """Returns the averaged sparse gradient of the table rows that this object covers, renumbered from 0."""
         (piece,) = self._pieces
         entry = self._table.entries[piece.param]
         first, end = piece.start // entry.row, min(piece.stop, entry.size) // entry.row
@@ -180,7 +180,9 @@ def average_over(kept: torch.Tensor, gradients: Sequence[torch.Tensor], shares: 
 
 
 def counted_as(weights: Sequence[float], factors: Sequence[float]) -> Sequence[float]:
-    """Returns each gradient's weight times its factor, or the weights alone if all factors are equal."""
+    """Returns the unnormalized coefficients for averaging gradients: ``weights[i] * factors[i]``, or just ``weights``
+    if all factors are equal.
+    """
     if len(set(factors)) == 1:
         return weights
     return [weight * factor for weight, factor in zip(weights, factors, strict=True)]

@@ -158,9 +158,7 @@ class Chunk:
         return self._saved[undo]
 
     def _save(self, undo: Undo, some: list[torch.Tensor]) -> None:
-        """Backs up ``some`` in the undo buffer. ``some`` must be a prefix of ``_live``, the tensors that a step
-        changes.
-        """
+        """Copies the tensors ``some`` to the undo buffer. They must be the first items of ``self._live``."""
         torch._foreach_copy_(self._places(undo)[: len(some)], some)
 
     def _restore(self, undo: Undo, some: list[torch.Tensor]) -> None:

@@ -93,7 +93,7 @@ class Unaveraged:
         self.place = at(self._average)
 
     def set(self, shares: Sequence[float], share: float = 0.0, factor: float = 1.0) -> None:
-        """Sets the weights of the average: ``shares`` for each worker within its host, and ``share`` for the second
+        """Sets the averaging coefficients: ``shares`` for each worker within its host, and ``share`` for the second
         host. ``factor`` scales the result.
         """
         self._shares[:] = list(shares)
@@ -139,7 +139,7 @@ class PushedRows:
         native.paceline_stamp(stamps.data_ptr(), self._sources, *self._range, stamp)
 
     def add(self, table: torch.Tensor, rate: float) -> None:
-        """Adds all workers' rows to the table, times ``rate`` and the worker's weight, in the order of ranks."""
+        """Adds each worker's sparse gradient to the table in rank order, times ``rate`` and its averaging weight."""
         assert native is not None
         add = getattr(native, f"paceline_add_{_DTYPES[table.dtype]}")
         add(table.data_ptr(), table.stride(0), self._sources, *self._range, rate)

@@ -42,7 +42,7 @@ def step_rows(optimizer: optim.Optimizer, given: Rows) -> bool:
         return False
     (group,) = optimizer.param_groups
     (table,) = group["params"]
-    does_more = group.get("fused") or group.get("weight_decay")  # torch raises an error for sparse gradients with these
+    does_more = group.get("fused") or group.get("weight_decay")  # torch rejects sparse gradients with these options
     if table.dtype not in _DTYPES_OF_ROWS or does_more or (table not in optimizer.state and kind is optim.Adagrad):
         return False
     state = optimizer.state[table]

@@ -62,7 +62,7 @@ def is_elementwise(optimizer_class: type) -> bool:
 
 
 def steps_together(optimizer_class: type) -> bool:
-    """True for classes that torch does not ship. They update all parameters in one call (together.py)."""
+    """True for third-party and custom optimizer classes, which must update all parameters in one call (together.py)."""
     return optimizer_class not in (*ELEMENTWISE, *_BY_PARAMETER)
 
 
@@ -121,9 +121,8 @@ def attributes(optimizer: optim.Optimizer) -> Group:
 
 
 def adds_rows(optimizer: optim.Optimizer, dtype: torch.dtype) -> bool:
-    """True if a step only adds a sparse gradient's rows to the table. Then duplicate rows need not be summed first.
-
-    False for 16-bit rows, which are always summed first, in 32 bits.
+    """True if a step is just ``table += rate * gradient``, so duplicate rows of a sparse gradient need not be summed
+    first. False for 16-bit tables, whose duplicates are always summed first, in 32 bits.
     """
     return type(optimizer) is optim.SGD and dtype in (torch.float32, torch.float64)
 
@@ -311,5 +310,5 @@ def choose_fused(
         return False if chosen else chosen
     undecided = chosen is None and group.get("foreach") is None
     if group.get("dampening"):
-        return chosen  # not fused by default: fused SGD could wrongly dampen a tensor's first gradient
+        return chosen  # with dampening, fused SGD could get a tensor's first step wrong
     return True if undecided and not group.get("differentiable") else chosen

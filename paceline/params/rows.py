@@ -24,7 +24,8 @@ from paceline.errors import ConfigError
 
 _CACHE_BYTES = 1 << 20  # a smaller table is probably in the CPU's cache
 _LOOKED_AT = 512  # number of rows to examine for duplicates
-_OFTEN = 1 / 8  # above this fraction of duplicates, merging them is faster than sending them at 1 Gbit/s
+# Fraction of duplicate rows in a sparse gradient above which summing them is faster than sending them at 1 Gbit/s.
+_OFTEN = 1 / 8
 
 
 class Rows(NamedTuple):
@@ -55,7 +56,7 @@ class Rows(NamedTuple):
 
     @property
     def numbers(self) -> torch.Tensor:
-        """The row numbers as stored: -1 - n stands for row n with the same values as the row before."""
+        """The row numbers, encoded for storage: row n becomes -1 - n if its values equal the previous entry's."""
         if self.which is None:
             return self.indices
         numbers, which = self.indices.numpy(), self.which.numpy()

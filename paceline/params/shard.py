@@ -41,7 +41,7 @@ class Shard:
             chunk.resume()
 
     def forget(self) -> None:
-        """Drops all references to the optimizer's state. Call it when the shared state was replaced."""
+        """Drops all references to the optimizer's state. Call it after the state in shared memory was replaced."""
         for chunk in self._chunks:
             chunk.forget()
 

@@ -1,8 +1,9 @@
 """Stores an optimizer's state in shared memory, so that any process of the host can take the next step.
 
 Tensors with the shape of their parameter, such as Adam's moments, are in flat vectors with the parameters' layout.
-Other values, such as a step count, are *cells*: each block of a parameter (protocol/partition.py) has its own. So
-updating one block changes nothing that another block reads.
+Other values, such as a step count, are *cells*: parameters are sharded in slices called *blocks*
+(protocol/partition.py), and each block has its own cells. So updating one block changes nothing that another block
+reads.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ class StatePlan:
             self._starts.setdefault(block.param, []).append(block.start)
         # (state key, dtype, name of the flat parameter vector) -> (offset in bytes, number of values)
         self.vectors: dict[tuple[str, str, str], tuple[int, int]] = {}
-        self.cells: dict[tuple[int, int, str], int] = {}  # (parameter, start of block, name of the state) -> offset
-        # The memory begins with a byte for each block of parameter values: 1 if the block has optimizer state.
+        self.cells: dict[tuple[int, int, str], int] = {}  # (parameter, start of its slice, state key) -> byte offset
+        # The memory begins with one byte for each parameter slice: 1 if the slice has optimizer state.
         place = -(-max(len(blocks), 1) // _LINE) * _LINE
         kept: dict[int, list[StateItem]] = {}
         for item in items:
@@ -46,7 +47,7 @@ class StatePlan:
                 self.vectors[item.key, item.dtype, of] = (place, table.sizes[of])
                 place += -(-table.sizes[of] * DTYPES[item.dtype].itemsize // _LINE) * _LINE
         self._cells_end = [place]
-        for block in blocks:  # so that the step counts and other scalars of consecutive blocks are contiguous
+        for block in blocks:  # keeps the step counts and other scalars of consecutive slices contiguous
             for item in kept.get(block.param, ()):
                 count = max(1, torch.Size(item.shape).numel())
                 self.cells[block.param, block.start, item.key] = place
@@ -64,7 +65,9 @@ class StatePlan:
         return self._cells_end[first], self._cells_end[stop] - self._cells_end[first]
 
     def ranges(self, blocks: Sequence[Piece]) -> list[tuple[int, int]]:
-        """Returns all byte ranges ``[start, stop)`` with state of these blocks, and merges adjacent ones."""
+        """Returns the byte ranges ``[start, stop)`` of the optimizer state of these parameter slices; adjacent ranges
+        are merged.
+        """
         found = []
         for block in blocks:
             number, entry = self.number(block), self._table.entries[block.param]
@@ -89,7 +92,7 @@ class StatePlan:
         return vector_dtype(vector).itemsize + likes
 
     def block_bytes(self, block: Piece) -> int:
-        """Returns how many bytes a step of this block may change. For a table with sparse gradients, counts one row."""
+        """Returns how many bytes a step may change for this parameter slice; with sparse gradients, for one row."""
         entry = self._table.entries[block.param]
         number = self.number(block)
         values = entry.row or block.stop - block.start
@@ -168,15 +171,15 @@ class State:
         return [memory[start:stop] for (_, _, of), memory in self._vectors.items() if of == vector]
 
     def cells(self, first: int, stop: int) -> list[torch.Tensor]:
-        """Returns uint8 views of the has-state flags and the scalar state (such as step counts) of the parameter blocks
-        ``[first, stop)``.
+        """Returns uint8 views of the small state of the parameter slices ``[first, stop)``: the flags that say whether
+        a slice has state, and scalars such as step counts.
         """
         offset, size = self.plan.cells_of(first, stop)
         cells = [self._carve(torch.uint8, offset, size)] if size else []
         return [self.present[first:stop], *cells]
 
     def _all_of(self, param: int, start: int) -> Piece:
-        """Returns a slice with which the whole parameter's state is accessed, using the step count of its block at
+        """Returns a slice that spans the whole parameter, but uses the step count of the stored slice that begins at
         ``start``.
         """
         return Piece(param, start, -(-self._table.entries[param].size // ALIGN) * ALIGN)

@@ -17,7 +17,7 @@ from paceline.params import compiled
 from paceline.params.average import average_into
 from paceline.params.compiled import Unaveraged
 
-SAVED_BYTES = 2 * 3 * 64 * 4  # size of the C step's backup: two blocks, each 3 tensors of 64 float32 values
+SAVED_BYTES = 2 * 3 * 64 * 4  # bytes that steps.c needs for backups: 2 buffers x 3 tensors x 64 float32 values
 _SETTINGS = ("lr", "weight_decay", "momentum", "eps", "nesterov", "maximize")
 _OF_SCALERS = ("grad_scale", "found_inf")  # attributes that GradScaler sets for one step
 

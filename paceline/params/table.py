@@ -230,7 +230,7 @@ def is_remote(tensor: torch.Tensor) -> bool:
 
 
 def is_window(tensor: torch.Tensor) -> bool:
-    """True for the parameter of a ``paceline.Embedding``, which has only the rows of one step."""
+    """True for the ``weight`` of a ``paceline.Embedding``, which holds only the rows looked up in the current step."""
     return hasattr(tensor, WINDOW)
 
 

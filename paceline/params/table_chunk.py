@@ -16,8 +16,8 @@ from paceline.protocol.partition import Piece
 
 
 class TableChunk(Chunk):
-    """Steps a range of rows of a table with sparse gradients. The range consists of consecutive blocks; the first
-    block's step count is used, and copied to the others.
+    """Updates a range of rows of a table with sparse gradients. The range consists of consecutive slices (``blocks``),
+    each with a step count; the first slice's count is used, and copied to the others.
     """
 
     def __init__(self, target: Target, blocks: Sequence[Piece]) -> None:
@@ -65,7 +65,8 @@ class TableChunk(Chunk):
                 else:
                     self._run_rows(some)
                 if undo is not None:
-                    # Resets the step count, so that all parts of the gradient count as one step.
+                    # A large gradient is applied in parts. Restore the step count between them, so that they count as
+                    # one step.
                     if number < len(parts) - 1 and len(self._cells) > 1:
                         self._cells[1].copy_(self._places(undo)[1])
                         self.resume()

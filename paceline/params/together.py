@@ -1,7 +1,7 @@
 """Updates all parameters in one call, for optimizer classes that torch does not ship.
 
 Such a class may use a norm over all parameters, as LAMB does, or change numbers in its ``param_groups``, as Prodigy
-changes ``d``. So one process updates all parameters, but the next step may be taken by another one. These numbers are
+changes ``d``. So a single process takes each step, though not always the same process. The changed numbers are
 therefore kept in shared memory (params/state.py), with the state of the group's first parameter:
 
     group.d     the value after the last step
@@ -25,7 +25,8 @@ from paceline.params.optimizers import Group, MakeForGroups, StateItem
 from paceline.params.table import DTYPES, ParameterEntry, TensorTable
 
 _GROUP, _AS_SET = "group.", "="
-_ALONE = "group"  # state key; its value is 1 if the parameter's state holds nothing but ``param_groups`` values
+# State key: 1 if the parameter has no optimizer state of its own, only stored copies of ``param_groups`` values.
+_ALONE = "group"
 _TRIED_STEPS = 4
 _WHY = "any worker may take the next step, so the optimizer's state must be tensors and numbers in shared memory"
 _FIX = "--pace local:8, where each worker has its own optimizer"
@@ -101,8 +102,8 @@ def sort_out(groups: list[Group], states: dict[Any, dict[str, Any]], *, into_gro
 
 
 def forget_numbers(states: Sequence[dict[str, Any]], items: Sequence[StateItem]) -> None:
-    """Makes the next step use the hyper-parameters in freshly loaded ``param_groups``, not their copies in ``states``,
-    the optimizer state of each parameter.
+    """Makes the next step use the hyper-parameters just loaded into ``param_groups``, by invalidating their older
+    copies in ``states``, the optimizer state of each parameter.
     """
     for item in items:
         if item.key.startswith(_GROUP) and item.key.endswith(_AS_SET) and states[item.param]:
@@ -120,8 +121,8 @@ def _in_training(groups: list[Group], source: Mapping[str, Any], kind: type) -> 
 def _can_be_handed_over(
     table: TensorTable, groups: list[Group], make: MakeForGroups, keys: frozenset[str], make_plain: MakeForGroups
 ) -> bool:
-    """True if a new optimizer object can take each step, given only the state entries named in ``keys``. Compares a few
-    such steps with those of a single object, on the smallest parameter per group and number of dimensions.
+    """True if the state entries named in ``keys`` are all that a new optimizer object needs to continue training.
+    Checks this with a few trial steps, on the smallest parameter per group and number of dimensions.
     """
     tried = {(entry.group, len(entry.shape)): entry for entry in sorted(table.entries, key=lambda one: -one.size)}
     once, each = (_take_steps(list(tried.values()), groups, *how) for how in ((make_plain, None), (make, keys)))

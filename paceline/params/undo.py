@@ -47,7 +47,7 @@ class Undo:
 
     @property
     def saves_itself(self) -> bool:
-        """True if steps.c is updating the unfinished chunk. It saves old values itself."""
+        """True if the unfinished update is done by the C optimizer step (steps.c), which makes its own backups."""
         return self._words[_BEGUN] > 0
 
     @saves_itself.setter

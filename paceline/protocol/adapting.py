@@ -87,7 +87,7 @@ class Adapting:
         last, self._last = self._last, window
         if last is None:
             return None
-        # the faster period: an evaluation may have slowed the other
+        # Use the faster of the last two measurement periods, since an evaluation may have slowed one of them.
         speed = max(last.samples_per_s, window.samples_per_s)
         if self._tried is not None:
             (change, before), self._tried = self._tried, None
@@ -130,7 +130,7 @@ def _workers(value: int, window: MeasuredWindow) -> tuple[int, str]:
 
 
 def _servers(value: int, window: MeasuredWindow) -> tuple[int, str]:
-    # The slowest worker waits only for servers.
+    # The worker that waits least is the slowest one, so its waiting time is due to the servers, not to other workers.
     waiting = min(1 - worker.computing_s / max(sum(worker), 1e-9) for worker in window.workers)
     if window.idle + _NEARLY >= 1 and GAIN * (1 - waiting / (value + 1)) <= 1:
         return value + 1, f"each worker waits for servers, {_percent(waiting)} of its time or more"

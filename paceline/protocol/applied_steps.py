@@ -31,7 +31,7 @@ class RecentSteps(msgspec.Struct, frozen=True, array_like=True):
     steps: tuple[AppliedStep, ...] = ()
 
     def followed_by(self, newer: RecentSteps, most: int) -> RecentSteps:
-        """Appends the steps of ``newer`` that are not here yet, and returns the last ``most`` steps."""
+        """Returns these steps followed by the later steps in ``newer``, but only the last ``most`` of them."""
         steps = (*self.steps, *(step for step in newer.steps if step.number > self.number))
         return RecentSteps(max(self.number, newer.number), steps[-most:])
 

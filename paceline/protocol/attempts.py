@@ -21,7 +21,8 @@ from dataclasses import dataclass
 from paceline.protocol.rounds import NORMS, Column, Waiting
 
 READY, DONE, FAILED = 1, 2, 3  # a worker's stages in an all-reduce; READY: it is about to form the process group
-_FAILURES = 1 << 16  # limit of ``Attempt.failures``; a 64-bit word then has room for the numbers of 2^36 steps
+# upper limit of ``Attempt.failures``; leaves room for step numbers up to 2^36 when an attempt is encoded in 64 bits
+_FAILURES = 1 << 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,8 +46,8 @@ def number_of_push(round_: int) -> int:
 
 
 def may_form(attempt: Attempt, stages: Column, is_lost: Callable[[int], bool]) -> bool | Waiting:
-    """Returns True when all workers of the all-reduce are about to form the process group. Returns False if a worker
-    never will, since forming a group with a dead worker would block."""
+    """Returns True when all workers of the all-reduce are ready to create its process group. Returns False if one has
+    died or failed, since creating the group would then block."""
     for worker in attempt.members:
         if is_lost(worker) or stages[worker] >= attempt.word(FAILED):
             return False  # the worker has died, has failed, or has already begun a later all-reduce
@@ -61,7 +62,8 @@ def has_succeeded(attempt: Attempt, stages: Column, is_lost: Callable[[int], boo
     done, after = attempt.word(DONE), Attempt(attempt.number + 1, 0, ()).word(0)
     waiting: Waiting | None = None
     for worker in attempt.members:
-        was_lost = is_lost(worker)  # read this before the stage: the stage of a dead worker is final
+        # check for death before reading the worker's status: a dead worker's status cannot change
+        was_lost = is_lost(worker)
         stage = stages[worker]
         if stage == done or stage >= after:
             continue  # the worker has the average, or has begun a later all-reduce after this one succeeded

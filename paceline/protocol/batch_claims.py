@@ -35,7 +35,8 @@ _EACH = 4
 
 
 class Turn(msgspec.Struct, frozen=True, array_like=True):
-    """Tells a worker which batch of the step to compute. ``place``: its index among the step's ``members`` workers.
+    """Tells a worker which batch of the step to compute. ``members``: the number of workers in the step. ``place``:
+    this worker's index among them.
 
     ``is_spare``: the gradient is not needed. The worker has no batch of its own in this step, and computes one only so
     that its script steps its schedules like the others.
@@ -97,7 +98,8 @@ class BatchClaims:
         return Waiting(voters[0], f"worker {voters[0]} has not audited batch {step.audited}") if voters else None
 
     def turn(self, step: OpenStep, worker: int, members: Sequence[int], batch: int | None) -> Turn:
-        """Returns the message that tells ``worker`` to compute ``batch``. None: any batch, whose gradient is unused."""
+        """Returns the message that tells ``worker`` to compute ``batch``. If ``batch`` is None, the worker computes an
+        arbitrary batch, and that gradient is not used."""
         trusted = self._trusted(step, members)
         place = trusted.index(worker) if worker in trusted else 0
         return Turn(place % step.count if batch is None else batch, place, len(trusted), is_spare=batch is None)
@@ -115,8 +117,8 @@ class BatchClaims:
         by = self._words[start + _BY]
         if self._words[start + _STORED] != step.stamp:
             return False
-        # Keep the audited batch even if a faulty worker stored it: the audit corrects it, and would not check a later
-        # result.
+        # One batch per step may be audited, that is, computed twice. Keep its gradient even if a faulty worker stored
+        # it: the audit corrects this gradient, but would not check a replacement.
         return batch == step.audited or by in trusted or not self._is_distrusted(step, by)
 
     # --- claims ---
@@ -141,8 +143,8 @@ class BatchClaims:
     # --- gradients ---
 
     def must_store(self, step: OpenStep, batch: int, members: Sequence[int], vote: Vote) -> bool:
-        """True if a worker must store the gradient that it has computed of ``batch``: the batch has no valid gradient
-        yet, or an audit shows that the stored one is wrong."""
+        """True if a worker must store its gradient for ``batch``: no usable gradient is stored yet, or recomputing the
+        batch has shown that the stored one is wrong."""
         if self.is_sealed(step):
             return False
         if not self._is_stored(step, batch, self._trusted(step, members)):
@@ -191,7 +193,7 @@ class BatchClaims:
         return wrong
 
     def findings(self, worker: int) -> int:
-        """Returns how often an audit has found ``worker`` wrong."""
+        """Returns how many of the worker's gradients proved wrong when other workers recomputed them."""
         return self._words[_HEADER + _EACH * worker + _FINDINGS]
 
     # --- the end of the step ---

@@ -67,7 +67,8 @@ class Coordinator:
         self._exceptions: set[str] = set()  # texts of all exceptions that the workers' scripts have raised
         # collective calls that wait for more workers: call number -> rank -> request
         self._asked: dict[int, dict[int, messages.Wrap]] = {}
-        self._given: dict[int, messages.Wrap] = {}  # collective calls that have their shared memory: number -> request
+        # call number -> request, for collective calls whose shared memory is already allocated
+        self._given: dict[int, messages.Wrap] = {}
         self._wraps = 0
 
     @property
@@ -206,9 +207,10 @@ class Coordinator:
     def _worker_failed(self, rank: int, worker: _Worker, failure: messages.Failed) -> list[Effect]:
         """Stores the error that a worker reports before its process ends, or fails the run."""
         if worker.is_coming or failure.kind == "NotBack":
-            worker.deaths = self._restarts  # uses up all restarts, since a new process would fail, too
+            worker.deaths = self._restarts  # prevents a restart, since a new process would fail too
         elif failure.kind == "ScriptError":
-            # Replace the worker only if it has trained before and the exception is new: the machine may be the cause.
+            # Restart the worker only if it has trained before and no worker has raised this exception yet. In that case
+            # the cause may be the machine, not the script.
             exception = failure.what.partition(" raised ")[2]
             if exception in self._exceptions or not worker.makes_progress or not self._restarts or not exception:
                 return self._fail("worker", rank, failure)
@@ -234,7 +236,7 @@ class Coordinator:
         worker.is_coming, worker.has_ended = False, True
         if self._failed:
             return []
-        if end.status not in (0, -9):  # -9 is no error here: the process was killed after its script had ended
+        if end.status not in (0, -9):  # SIGKILL (-9) is not an error here: the script had already ended
             return self._fail_by_death("worker", rank, lost)
         if worker.is_leaving:
             return self._has_left(rank)

@@ -14,5 +14,6 @@ def crew_word(number: int, size: int) -> int:
 
 
 def crew_size(crew: int) -> int:
-    """Returns how many parameter servers are in the crew; 0 if workers update the parameters."""
+    """Returns the number of active parameter servers, which is encoded in ``crew``; 0 if workers update the
+    parameters."""
     return crew & (1 << _SIZE_BITS) - 1

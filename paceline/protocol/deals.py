@@ -18,12 +18,13 @@ from typing import NamedTuple
 
 from paceline.protocol import rounds
 
-ALL = 1 << 40  # used as a number of batches: all batches of a worker's part
+ALL = 1 << 40  # a batch count that means "all batches assigned to the worker"
 
 
 class Deal(NamedTuple):
-    """One worker's part of an epoch's remaining batches: part ``rank`` (-1: none) of ``workers`` equal parts.
-    ``before``: for each earlier division of the epoch among workers, how many batches of each part were trained on."""
+    """Says which batches of an epoch a worker reads: part ``rank`` (-1: none) of ``workers`` equal parts. The remaining
+    batches are divided again when a worker is lost; ``before`` lists, for each earlier division, how many batches of
+    each part were trained on."""
 
     rank: int
     workers: int
@@ -72,14 +73,14 @@ def place_at_tail(loader: int, deal: int, *, is_empty: bool) -> int:
 
 
 def is_at_tail(worker: int, loader: int, number: int, board: rounds.BoardState) -> bool:
-    """True if the worker has read all its batches of epoch ``number`` so far, and waits for the other workers."""
+    """True if the worker has read all batches assigned to it in epoch ``number``, and waits for the other workers."""
     place = place_at_tail(loader, board.deals[rounds.place_of(loader, number - 1)], is_empty=False)
     return board.parked[worker] & ~rounds.EMPTY == place and board.passes(loader)[worker] + 1 == number
 
 
 def more_of_pass(worker: int, board: rounds.BoardState) -> bool | rounds.Waiting:
-    """Returns True if a worker that has read its batches of an epoch gets more, since a lost worker's batches are
-    divided again. Returns False if the epoch is over.
+    """For a worker that has read all its batches of an epoch: returns True if a lost worker's batches are
+    redistributed, and False if the epoch is over.
 
     Confirm the result with ``deal_over``, unless the status board already has this decision.
     """

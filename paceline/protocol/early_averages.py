@@ -22,16 +22,16 @@ _FINAL, _STARTED = 1, 2
 
 @dataclass(frozen=True, slots=True)
 class Expected:
-    """The workers and weights that the next step is expected to have. ``group``: the name of their process group.
-    ``shares``: each worker's weight in the average; None for a worker without a gradient."""
+    """The workers expected in the next step. ``group``: the name of their process group. ``shares``: the factor of each
+    worker's gradient in the average; None for a worker without a gradient."""
 
     group: str
     shares: tuple[float | None, ...]
 
 
 def word(round_: int, *, is_final: bool, has_started: bool) -> int:
-    """Encodes what a worker publishes before it announces its gradient for step ``round_``. ``is_final``: its gradients
-    are those that one backward pass has computed. ``has_started``: it has started the all-reduce of all buckets."""
+    """Encodes a worker's all-reduce status for step ``round_`` as one integer. ``is_final``: its gradients come
+    unchanged from one backward pass. ``has_started``: it has started the all-reduce of all buckets."""
     return round_ * 4 + _FINAL * is_final + _STARTED * has_started
 
 

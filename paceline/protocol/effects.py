@@ -56,8 +56,8 @@ class AskToLeave(msgspec.Struct, frozen=True):
 
 
 class SetServers(msgspec.Struct, frozen=True):
-    """Announce which parameter servers update the parameters from now on. ``crew``: how many servers do so, encoded as
-    in protocol/crew.py. Servers with rank ``kept`` or higher must leave the run."""
+    """Announce which parameter servers update the parameters from now on. ``crew`` encodes their number
+    (protocol/crew.py). Servers with rank ``kept`` or higher must leave the run."""
 
     crew: int
     kept: int

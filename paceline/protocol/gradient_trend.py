@@ -10,10 +10,10 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
-LOOKS = 5  # the trend is fitted to this many measurements, and extrapolated as far into the future
-# a gradient explodes if its current and its predicted norm are these multiples of the model's usual norm
+LOOKS = 5  # number of gradient norm measurements that a trend is fitted to; it is extrapolated by the same number
+# A gradient explodes if its norm is GROWN times the model's usual norm, and is predicted to reach EXPLODED times.
 GROWN, EXPLODED = 10.0, 1000.0
-# a gradient vanishes if its current and its predicted norm are below these fractions of the largest layer's norm
+# A gradient vanishes if its norm, divided by the largest layer's, is below SMALL and predicted to fall below VANISHED.
 SMALL, VANISHED = 1e-4, 1e-6
 _TINY, _HUGE = 1e-30, 1e30
 
@@ -57,7 +57,8 @@ def _bounded(norm: float | None) -> float:
 
 
 def _extended(values: Sequence[float]) -> tuple[float, float]:
-    """Fits an exponential curve to ``values``. Returns its value at the last one, and ``len(values)`` steps later."""
+    """Fits an exponential curve to ``values``. Returns the fitted last value, and the prediction for ``len(values)``
+    measurements later."""
     logs, middle = [math.log(value) for value in values], (len(values) - 1) / 2
     slope = sum((place - middle) * log for place, log in enumerate(logs)) / sum(
         (place - middle) ** 2 for place in range(len(logs))

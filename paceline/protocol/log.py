@@ -100,8 +100,8 @@ class Log:
 
     @property
     def crew(self) -> tuple[int, int]:
-        """A pair (first, size): from log entry ``first`` on, ``size`` parameter servers apply each entry. Without the
-        run's lock, read ``seen`` first; the pair is then valid up to entry ``seen``."""
+        """Returns (first, size): ``size`` parameter servers apply the log entries from number ``first`` on. A caller
+        without the run's lock must read ``seen`` first; the result then holds for entries up to ``seen``."""
         word = self.words[_CREW]
         return word >> 16, crew_size(word)
 

@@ -19,7 +19,8 @@ class LoopNotes(Protocol):
         """The worker has read the next batch of this loader."""
 
     def reads(self, loader: Number, mark: Number) -> None:
-        """Reports a hash of a stream's first batch or of an epoch's sample order, to compare the workers' data."""
+        """Reports a hash of the data that this worker reads, so that workers can be compared. ``mark`` hashes the
+        epoch's sample order, or the first batch of a stream."""
 
     def drawn(self, loader: Number, samples: Number) -> None:
         """The loader gives the script a batch, which has this number of ``samples``."""
@@ -65,4 +66,5 @@ class LoopCalls(LoopNotes, Protocol):
         worker."""
 
     def needs_ghost(self, loader: Number) -> bool:
-        """Returns whether the script must get a dummy batch, since an epoch without batches could break it."""
+        """Returns whether the loader must yield a dummy batch, since the script might fail on an epoch without
+        batches."""

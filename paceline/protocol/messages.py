@@ -31,12 +31,12 @@ class Wrap(Message, frozen=True, tag=1):
     spec: bytes  # describes the tensors and the optimizer; all workers send the same description
     size_bytes: int
     what: str  # describes the memory in messages to the user
-    # ranges with an area for each worker: (offset, bytes of an area, number of areas)
+    # Parts of the memory that hold one area per worker, each as (offset, bytes per area, number of areas).
     by_place: tuple[tuple[int, int, int], ...] = ()
     place: str = ""  # where the script made the call, such as ``run.wrap at train.py:41``
 
 
-SUMS = 1 << 20  # the call number under which workers request the shared memory of run.sum, at any time
+SUMS = 1 << 20  # reserved call number with which a worker can request the shared memory for run.sum at any time
 
 
 class Memory(Message, frozen=True, tag=2):
@@ -184,8 +184,8 @@ class Scale(Message, frozen=True, tag=41):
 
 
 class MachineChanged(Message, frozen=True, tag=60):
-    """Reports that the machine of worker ``rank`` is lost or is back (``--hosts``). Answer: Scaled, which is a refusal
-    until the run has added the worker again, or has stopped waiting for it."""
+    """Reports that the machine of worker ``rank`` is lost or is back (``--hosts``). The launcher answers with Scaled.
+    It refuses until the run has added the worker again, or has stopped waiting for it."""
 
     rank: Number
     machine: str

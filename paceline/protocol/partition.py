@@ -85,7 +85,8 @@ def grid(
 
 
 def deal(blocks: Sequence[Piece], parts: int) -> tuple[tuple[Piece, ...], ...]:
-    """Divides the parameter ``blocks`` into ``parts`` contiguous shards. A block goes to the shard with its middle."""
+    """Groups consecutive parameter slices (``blocks``) into ``parts`` shards of about equal size. A slice that crosses
+    a shard boundary goes to the shard that contains its midpoint."""
     lines = sum(block.stop - block.start for block in blocks) // ALIGN
     ends = [lines * (part + 1) // parts * ALIGN for part in range(parts)]
     shares: list[list[Piece]] = [[] for _ in range(parts)]

@@ -12,9 +12,9 @@ from paceline.protocol.rounds import BoardState, Column, Waiting, WaitOver, clos
 
 
 def steppers(contributors: Sequence[int], mirrored: Sequence[bool]) -> tuple[int, ...]:
-    """Returns the workers that each update one shard of the coordinator's parameters. ``contributors``: the workers
-    with a gradient for this step. ``mirrored[i]``: True if ``contributors[i]`` is on a host that updates its own full
-    copy. Such workers get a shard only if there are no others."""
+    """Returns the workers that update the coordinator's parameters, one shard each. ``contributors``: the workers with
+    a gradient for this step. ``mirrored[i]``: True if ``contributors[i]`` is on a host that updates its own full copy.
+    Such workers are chosen only if all contributors are of this kind."""
     beside_coordinator = tuple(worker for worker, is_apart in zip(contributors, mirrored, strict=True) if not is_apart)
     return beside_coordinator or tuple(contributors)
 
@@ -30,8 +30,8 @@ def all_stepped(
     number: int, stepped: Column, contributors: Sequence[int], since: Column, me: int, of_round: int | None = None
 ) -> WaitOver | Waiting | Rescue:
     """Returns WaitOver if all workers have updated their shards of the parameters in step ``number``. Returns Rescue if
-    worker ``me`` must update a dead worker's shard. If ``number`` identifies a gradient norm, ``of_round`` is the
-    norm's step."""
+    worker ``me`` must update a dead worker's shard. To wait for a gradient norm instead, pass the norm's ID as
+    ``number`` and its step as ``of_round``."""
     dead = [worker for worker in contributors if since[worker] > (number if of_round is None else of_round)]
     rescuer = next(worker for worker in contributors if worker not in dead)
     for worker in contributors:
@@ -62,8 +62,8 @@ def is_over(
     asked: Column,
     board: BoardState,
 ) -> bool | Abandoned | Waiting:
-    """Returns True if ``number``, the newest synchronous step, is complete. For callers that take no part in the step.
-    ``servers``: the parameter servers that update the parameters; empty if the workers do."""
+    """Returns True if the newest synchronous step, ``number``, is complete. Called by processes that do not take part
+    in the step. ``servers``: the parameter servers that update the parameters; empty if the workers do."""
     while True:
         seen = list(pushed)
         answer = _is_over(number, seen, stepped, servers, since, asked, board)

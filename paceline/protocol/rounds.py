@@ -51,8 +51,9 @@ NEVER = 2**63 - 1  # stored as a dead worker's next step: a step number that is 
 NORMS = 1 << 10  # the i-th gradient norm (from 1) that is computed in step r has number r * NORMS + i
 APART = 2  # a value of ``Board.evaluated``: each worker reads this loader without waiting for the others
 
-# Values of ``Board.parked``. 0: the worker does not wait. At the end of an epoch: the loader's number + 1, plus flags.
-# EMPTY: the worker got no batch. TAIL: other workers may return batches. DEAL: batches may be divided again.
+# Values of ``Board.parked``, which says where a worker waits. 0: it does not wait. At the end of an epoch the value is
+# the loader's index + 1, plus flags. EMPTY: the worker got no batch. TAIL: other workers may still give back unused
+# batches. DEAL: a lost worker's batches may still be redistributed.
 NOT_PARKED = 0
 EMPTY, TAIL, DEAL = 1 << 32, 1 << 33, 1 << 34
 # Two more values of ``Board.parked``. CLOSING: the worker has no batch left, and waits to average the last local steps
@@ -65,7 +66,8 @@ class BoardState(Protocol):
 
     # One value for each worker, by rank.
     gone: Column  # PRESENT (the worker runs), LEFT (it has ended) or AWAY (it has died and will be replaced)
-    parked: Column  # 0, or the number + 1 of the loader whose epoch the other workers must finish first
+    # 1 + the index of the loader if the worker waits at the end of an epoch for the others; 0 if it does not wait
+    parked: Column
     out: Column  # 1: steps do not wait for the worker. ``who_is_out.py`` computes this from the rest of the state
     deaths: Column  # how many times the worker's process has died
     settled: Column  # how many of the worker's deaths were cleaned up by other workers
@@ -74,22 +76,23 @@ class BoardState(Protocol):
     coming: Column  # 1: the worker was added to the running job and does not train yet
     ended: Column  # 0 while the worker trains. 1: training has ended. 2: Ctrl-C has ended it.
     asks: Column  # counts a joining worker's requests for the state of other workers' scripts
-    answers: Column  # equals the worker's value in ``asks`` once its request for other scripts' state is answered
+    # set equal to ``asks`` when a joining worker's request for script state, such as schedulers, has been answered
+    answers: Column
 
     # One value for each loader.
     evaluated: Column  # 1: a worker has evaluated on the loader. 2: workers do not wait for each other at its end
     trained: Column  # 1: a worker has trained on a batch of the loader
     returned: Column  # number of unused batches that workers have returned for others to take
-    drained: Column  # how many epochs over the loader have no batch left for any worker
+    drained: Column  # the number of epochs whose batches are all used up
 
     # Two values for each loader: one for even epochs, one for odd epochs (``place_of`` gives the index).
     deals: Column  # a counter that rises each time that the epoch's batches are divided among the workers
     lost: Column  # 1: the epoch's batches must be divided again, since a worker has died and will not be replaced
 
-    exits: Column  # a single counter, which rises each time before steps stop waiting for a worker
+    exits: Column  # a counter that is incremented just before workers are excluded from synchronous steps
     width: int  # the highest rank that any worker has had so far, plus 1
     joins: int  # how many workers were added to the running job and have begun to train
-    common: int  # stands in for a rank in ``Waiting.on`` if a change by any worker or server may end the wait
+    common: int  # a pseudo-rank: a process waits on it if a change by any worker or server may end the wait
 
     def passes(self, loader: int) -> Column:
         """Returns how many epochs over the loader each worker has finished."""
@@ -136,8 +139,8 @@ def close_round(
 
 
 def _died_before(worker: int, number: int, since: Column, asked: Column) -> bool:
-    """True if the worker died before step ``number``. The step must wait until the worker's unused batches are
-    returned, since other workers may read these batches and then take part in the step."""
+    """True if the worker died before step ``number``. The step must wait until the dead worker's unused batches are
+    released, since another worker may take one of them and then join the step."""
     return since[worker] == NEVER and asked[worker] // NORMS < number
 
 
@@ -164,7 +167,8 @@ def may_continue(worker: int, board: BoardState) -> bool | Waiting:
 
 
 def more_at_tail(worker: int, board: BoardState) -> bool | Waiting:
-    """True if a worker without batches may take batches that others have returned. False if the epoch is over."""
+    """True if a worker that has run out of batches may take unused batches that other workers have given back. False if
+    the epoch is over."""
     parked = board.parked[worker]
     loader = parked_at(parked)
     if board.drained[loader] > board.passes(loader)[worker]:
@@ -217,9 +221,9 @@ def within_bound(worker: int, staleness: int, clocks: Column, board: BoardState)
 
 
 def closes_first(worker: int, board: BoardState) -> Waiting | None:
-    """For ``--pace local``: returns None if ``worker``, which has no batches left, may begin the last averaging of all
-    local steps. Else returns Waiting. Only one worker may begin: two workers that begin with different optimizers would
-    wait for each other."""
+    """For ``--pace local``: returns None if ``worker``, which has no batches left, may start the final averaging of the
+    workers' local updates; otherwise Waiting. Only one worker may start it: two workers that start with different
+    optimizers would deadlock."""
     for other in range(board.width):
         waits_too = board.parked[other] == CLOSING and other > worker
         if other != worker and not waits_too and not is_out(other, board):
@@ -253,7 +257,7 @@ def awaits(worker: int, me: int, number: int, pushed: Column, asked: Column, ans
 
 
 def _norm_of(asked: int, number: int) -> int:
-    """Returns ``asked``, the number of a gradient norm, if the norm belongs to step ``number``; else 0."""
+    """Returns ``asked``, the ID of a gradient norm request, if the request was made in step ``number``; otherwise 0."""
     return asked if asked // NORMS == number and asked % NORMS else 0
 
 

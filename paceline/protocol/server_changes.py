@@ -13,7 +13,7 @@ class Servers:
     def __init__(self, count: int, restarts: int) -> None:
         self.wanted = self._crew = self._kept = count
         self._crews = 0  # how many times the set of active servers has changed
-        self.deaths: dict[int, int] = {}  # server -> number of its deaths after the workers' last finished step
+        self.deaths: dict[int, int] = {}  # server -> how many times it has died since the workers last finished a step
         self._restarts = restarts
         self._here = set(range(count))  # ranks of the servers that are running or will be restarted
         self._coming: dict[int, int] = {}  # added server that is not ready yet -> how many times it has died

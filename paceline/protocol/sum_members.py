@@ -67,6 +67,7 @@ def _is_without_batches(worker: int, board: BoardState) -> bool:
 
 
 def _has_finished(worker: int, board: BoardState) -> bool:
-    """True if a worker that has left the run has finished its script. False if it was stopped, removed or lost."""
+    """For a worker that has left the run: True if its script ran to the end, False if it was stopped, removed or
+    lost."""
     is_excused = board.leaving[worker] or board.given_up[worker] or board.coming[worker]
     return not is_excused and max(board.ended) != _INTERRUPTED

@@ -32,9 +32,9 @@ def who_is_out(board: BoardState) -> list[bool]:
         _is_held(worker, place, board, is_open) if is_parked(place) else gone[worker] != 0
         for worker, place in enumerate(parked)
     ]
-    if all(out) and AWAY not in gone:  # the replacement of a dead worker could still end the wait
-        # All workers wait, so release one that got no batch. Prefer a worker in an evaluation: the others may have
-        # finished the epoch in which that evaluation runs.
+    if all(out) and AWAY not in gone:  # not a deadlock if a dead worker is about to be replaced
+        # All workers wait for each other, so let one continue that got no batch. Prefer one that is in an evaluation
+        # loop: the other workers may have finished the training epoch that contains this evaluation.
         empty = [
             (board.trained[parked_at(place)] != 0, board.passes(parked_at(place))[worker], worker)
             for worker, place in enumerate(parked)

@@ -20,7 +20,7 @@ from paceline.paces import parse_pace
 from paceline.report.run_directories import RunFiles
 from paceline.report.series import FloatColumn, Series, final_loss, read_series
 
-CLEAR_GAIN = 1.1  # a configuration wins only if its mean speed is higher by this factor, and it wins with every seed
+CLEAR_GAIN = 1.1  # the winner must be this many times as fast on average, and each of its runs must beat all others
 _SMOOTH = 0.05  # width of the loss's moving average, as a fraction of the samples of the shortest run
 _OF_ONE_RUN = ("name", "seed", "run_dir")  # settings that may differ between runs of the same configuration
 

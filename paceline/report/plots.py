@@ -191,8 +191,8 @@ def _draw_loss(axes: Axes, series: Series) -> None:
 
 
 def final_loss_in_words(series: Series) -> str:
-    """Returns the final loss as text, with its origin: the mean of the last 5 % of the steps, or else the last step
-    that logged a loss."""
+    """Returns the final loss as text, and says how it was computed: as the mean of the last 5 % of the steps, or from
+    the last step that logged a loss."""
     last, known, loss = series.step[-1], series.step[series.losses > 0][-1], final_loss(series)
     if np.isnan(loss):
         return f"no finite loss after step {known:,.0f} of {last:,.0f}"

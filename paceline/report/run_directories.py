@@ -1,7 +1,7 @@
 """Finds and reads run directories. Damaged files raise no error.
 
-A run that has not ended, or whose machine has crashed, has no summary.json. Then the last complete line of
-metrics.jsonl has its steps and loss.
+A run that has not ended, or whose machine has crashed, has no summary.json. Its step count and loss are then read from
+the last complete line of metrics.jsonl.
 """
 
 from __future__ import annotations
@@ -60,9 +60,10 @@ class RunFiles:
 
     @property
     def open_orders(self) -> list[Path]:
-        """The folders of this machine's agent processes (``--hosts``) that have not seen the run end, newest first.
+        """The folders of this machine's agent processes (``--hosts``) for which the run is still unfinished, newest
+        first.
 
-        Each still holds the arguments with which the agent can be restarted to rejoin the run.
+        An agent starts a machine's workers. Its folder holds the arguments needed to restart it and rejoin the run.
         """
         with suppress(OSError):
             found = [folder for folder in hand_folders(self.directory) if (folder / ORDER).exists()]
@@ -123,8 +124,10 @@ def list_runs(folder: Path) -> list[RunFiles]:
 
 
 def find_run(folder: Path, wanted: str | None) -> RunFiles:
-    """Returns the run with this path, name or unique part of a name. None means the newest run; so does "last", unless
-    a run has "last" in its name. Raises UsageError."""
+    """Returns the run whose path, name or part of a name (if unique) is ``wanted``. Raises UsageError.
+
+    None selects the newest run. So does "last", unless a run has "last" in its name.
+    """
     if wanted is not None and (Path(wanted) / "run.json").is_file():
         return read_run(Path(wanted))
     paths = _in_order(folder)

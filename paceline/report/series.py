@@ -94,8 +94,8 @@ def smoothed(values: FloatColumn) -> FloatColumn:
 def final_loss(series: Series) -> float:
     """Returns the mean loss of the last 5 % of the steps, as in summary.json, or else the last logged loss.
 
-    Returns NaN if the loss has stopped being finite. metrics.jsonl omits such losses, so this shows as a final gap
-    without losses that is longer than every earlier gap.
+    Returns NaN if the loss became NaN or infinite. metrics.jsonl omits such losses, so they are inferred: the run ends
+    with more steps without a loss than it ever had in a row before.
     """
     step, losses = series.step, series.losses
     last = (losses > 0) & (step > step[-1] - (step[-1] - step[0] + 1) // 20)

@@ -91,8 +91,8 @@ class _Tracker:
         self.name, self._job, self._directory = name, job, Path()
         values = {key: getattr(job, key) for key in JOB_KEYS} | {"command": shlex.join(argv)}
         self._settings = {key: value if isinstance(value, int | float) else str(value) for key, value in values.items()}
-        self.warning = ""  # a warning that has not been shown to the user yet; "" if there is none
-        self._is_incomplete = False  # True once the user was told that the tracker misses metrics
+        self.warning = ""  # the next warning to show to the user; "" if there is none
+        self._is_incomplete = False  # True once the user was warned that some metrics did not reach the tracker
         self._records: SimpleQueue[Metric | Summary] = SimpleQueue()
         self.thread = Thread(target=self._follow, name=f"paceline {name}", daemon=True)
         self.thread.start()
@@ -141,7 +141,8 @@ class _Tracker:
             self.warning = warning(f"{self.name} fails; it gets this run's figures as soon as it works again", why=why)
 
     def _next(self, points: Points) -> Summary | None:
-        """Blocks until there are new records, and adds their steps to ``points``. Returns the summary at the end."""
+        """Blocks until new metrics arrive, and appends them to ``points``. Returns the run's summary if the run has
+        ended, else None."""
         while True:
             record = self._records.get()
             if isinstance(record, Summary):

@@ -1,5 +1,4 @@
-"""Warns the user about options that have no effect, because ``paceline.init`` applies its options only under
-torchrun."""
+"""Warns when options passed to ``paceline.init`` have no effect: they apply only under torchrun."""
 
 from __future__ import annotations
 

@@ -40,7 +40,8 @@ def compare_own_tables(model: nn.Module, worker: Worker) -> None:
         if isinstance(rows := window.rows, LocalRows):
             own = torch.tensor([rows.spec.seed, len(rows), rows.store.table.head.steps])
             worker.collectives.copy_from_first([(name, first := own.clone())])
-            # Fails only on lookup: wrapping an optimizer later may still move worker 0's rows to the servers.
+            # Defers the error to the first lookup: a later ``run.wrap(optimizer)`` may still move worker 0's table to
+            # the embedding servers, where all workers share it.
             if not torch.equal(own, first):
                 window.on_lookup = partial(_refuse_lookup, name, worker.rank)
 

@@ -23,7 +23,7 @@ _usual_update = AveragedModel.update_parameters
 
 def keep_last_rate(scheduler: LRScheduler, worker: Worker) -> None:
     """Patches ``scheduler.step()`` to do nothing after the schedule's last step, after the end of training, and after
-    an ``optimizer.step()`` that has only stored a gradient."""
+    an ``optimizer.step()`` that only accumulated a gradient, without updating the parameters."""
     if scheduler in _held:
         return
     _held.add(scheduler)
@@ -43,8 +43,8 @@ def keep_last_rate(scheduler: LRScheduler, worker: Worker) -> None:
 
 
 def hold_within_steps(worker: Worker) -> None:
-    """Makes all schedulers, also unwrapped ones, and ``AveragedModel`` do nothing after an ``optimizer.step()`` that
-    has only stored a gradient (``--batches-per-step``)."""
+    """Makes all LR schedulers, even unwrapped ones, and ``AveragedModel`` skip their update when ``optimizer.step()``
+    only accumulated a gradient (``--batches-per-step``)."""
     for scheduler in worker.seat.keeper.find_schedulers(worker.exchanges):
         keep_last_rate(scheduler, worker)
     _averaging.update(dict.fromkeys(worker.loops.models, ref(worker)))

@@ -59,7 +59,8 @@ def _plan(setup: Setup) -> Planned:
     job = decode_job(setup.job)
     rehearsal = Rehearsal(parse_layout(job.layout)[0])
     before_bytes = _own_bytes()
-    with Rehearsal(1).without_values():  # warm-up: loads the measurement's own imports, to subtract their memory
+    # Warm-up: triggers the imports that the measurement needs, so that their memory can be subtracted.
+    with Rehearsal(1).without_values():
         nn.Linear(1, 1)(torch.ones(1, 1))
     run = roles.current = Rehearsed(job, rehearsal, Path(setup.directory) / "run", _own_bytes() - before_bytes)
     context.planning = True
@@ -137,7 +138,8 @@ class Rehearsed(Run):
             names = names_of(parameters.values(), self.models)
             spec, _ = describe(optimizer, names, with_rows, job, job.pace)
             shared = _add(shared, spec, job.workers)
-            if not job.pace.sends_gradients:  # with local steps, each worker keeps its own optimizer state
+            # Workers that step locally and average parameters each keep an optimizer state.
+            if not job.pace.sends_gradients:
                 spec, _ = describe(optimizer, names, with_rows, job, Sync())
                 own += StatePlan(spec.table, spec.state, spec.blocks).size_bytes
         needs[0] = replace(needs[0], optimizer_bytes=own)
@@ -146,8 +148,8 @@ class Rehearsed(Run):
             return tuple(on_machines(needs, shared, job.workers))
         copies = sum(need.gradients_bytes for need in needs[1:])  # worker 0 also has a copy of the stages' gradients
         needs[0] = replace(needs[0], gradients_bytes=needs[0].gradients_bytes + copies)
-        # A process forked for a pipeline stage shares about half of the program's memory with worker 0, as measured,
-        # and copies the other half.
+        # Measured: a forked pipeline stage shares about half of the memory of Python, torch and the script's data with
+        # worker 0. Only the other half counts.
         stages = [replace(need, program_bytes=need.program_bytes // 2) for need in needs[1:]]
         return (needs[0], *stages, shared)
 

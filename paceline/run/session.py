@@ -87,7 +87,7 @@ class Run:
         self._has_wrapped = False
         self._directory: Path | None = None
         self._comparisons: list[BatchComparison] | None = None
-        # With ``--batches-per-step``, the RNG is seeded per batch, so workers do not get seeds of their own.
+        # Each worker gets a seed of its own, except with ``--batches-per-step``, which seeds the RNG per batch.
         self._seeds = OwnSeeds(0 if self.worker and self.worker.job.batches_per_step else self._rank)
         self._stages = stages
         if self.worker is not None and self.worker.seat.is_behind:
@@ -122,8 +122,8 @@ class Run:
     @property
     def is_main(self) -> bool:
         """True on the one worker that should print and save: worker 0, or the next worker if worker 0 is permanently
-        lost. False while a restarted worker replays finished epochs, and on all workers during the trial run of
-        ``paceline plan``."""
+        lost. False while a restarted worker re-runs its loop over already finished epochs to catch up, and on all
+        workers during the trial run of ``paceline plan``."""
         is_first = self.worker is None or self.worker.seat.is_first
         return is_first and not (self.worker and self.worker.seat.is_behind) and not is_trial()
 
@@ -134,8 +134,8 @@ class Run:
 
     @property
     def stepped(self) -> bool:
-        """False if the last ``optimizer.step()`` has only stored a gradient, because this worker must compute another
-        batch for the same step. Always True without ``--batches-per-step``."""
+        """False if the last ``optimizer.step()`` only accumulated a gradient, because this worker must compute another
+        batch before the parameters are updated. Always True without ``--batches-per-step``."""
         return self.worker is None or self.worker.stepped
 
     @property
@@ -216,11 +216,12 @@ class Run:
         return columns
 
     def store(self, *, optimizer: Callable[[Any], optim.Optimizer] | None = None, **tensors: torch.Tensor) -> Store:
-        """Returns named tensors that all workers share, with the initial values of worker 0.
+        """Creates named tensors that all workers update with ``push`` and read with ``pull``, as on a parameter server.
+        The initial values are worker 0's.
 
-        ``optimizer`` creates an optimizer from parameters; a pushed value is then the gradient of a step. Without
-        ``optimizer``, pushed values are added. Every worker must make this call, in the same order as its ``wrap``
-        calls. The call blocks until all workers have made it. Raises ConfigError.
+        ``optimizer`` creates an optimizer from parameters; each pushed value is then applied as a gradient. Without
+        ``optimizer``, pushed values are added to the tensors. Every worker must make this call, in the same order as
+        its ``wrap`` calls. The call blocks until all workers have made it. Raises ConfigError.
         """
         self._left_out.has_store = True
         return Store(self.worker, tensors, optimizer)
@@ -248,7 +249,7 @@ class Run:
         return sum_of(values, self._add_up)
 
     def mean(self, *values: Any, weight: float = 1.0) -> Any:
-        """Averages each value over all workers. ``weight`` is this worker's weight in the average, such as its number
+        """Averages each value over all workers. ``weight`` is how much this worker's values count, such as its number
         of samples: ``loss = run.mean(loss, weight=seen)``. Blocks like ``run.sum``. Returns floating-point values."""
         return mean_of(values, weight, self._add_up)
 
@@ -263,8 +264,8 @@ class Run:
             self.worker.seat.log(None if loss is None else _number("loss", loss), numbers)
 
     def _is_repeating(self) -> bool:
-        """True while the script of a restarted or resumed worker replays finished epochs. False until the script first
-        iterates over a wrapped loader."""
+        """True while a restarted or resumed script re-runs its loop over already finished epochs, to catch up. False
+        until the script first iterates over a wrapped loader."""
         return self.worker is not None and self.worker.loops.has_begun and self.worker.seat.is_behind
 
     def _add_up(self, own: Numbers, call: str) -> Numbers:
@@ -276,7 +277,7 @@ class Run:
         return add_up(summand, self.worker.meet)
 
     def _take_models(self, models: Sequence[nn.Module]) -> None:
-        """Loads the weights of ``--begin-with`` into the models, and registers the models for ``--leave``."""
+        """Loads the initial weights (``--begin-with``), and registers the models for the final save (``--leave``)."""
         assert self.worker is not None
         job = self.worker.job
         for model in models:

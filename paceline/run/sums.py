@@ -16,7 +16,8 @@ from paceline.errors import UsageError
 from paceline.memory.sum_area import Numbers
 
 Flat: TypeAlias = "npt.NDArray[np.int64] | npt.NDArray[np.float64]"
-AddUp: TypeAlias = Callable[[Numbers, str], Numbers]  # all-reduce: (local numbers, the call as text) -> their sums
+# An all-reduce function: takes this worker's numbers and a description of the call, and returns the sums.
+AddUp: TypeAlias = Callable[[Numbers, str], Numbers]
 
 
 @dataclass(frozen=True)

@@ -61,8 +61,8 @@ class FinalWeightsFile:
         self._buffers: dict[int, Tensor] = {}
 
     def keep_buffers(self) -> None:
-        """Snapshots the models' buffers when training ends, because any later batch would still change BatchNorm's
-        statistics."""
+        """Snapshots the models' buffers when training ends, so that later forward passes do not change the BatchNorm
+        statistics that are saved."""
         buffers = [buffer for model in self._models for buffer in model.buffers()]
         self._buffers = {id(one): one.clone() for one in buffers if not _is_private(one)}
 

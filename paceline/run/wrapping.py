@@ -24,8 +24,8 @@ from paceline.run import schedules
 
 
 class _State(defaultdict[Any, Any]):
-    """Stands in for ``optimizer.state`` while the real state is shared between workers. Records whether the script has
-    called ``clear()``."""
+    """A placeholder for ``optimizer.state``, used while the workers share one optimizer state. Records whether the
+    script has called ``clear()``."""
 
     is_cleared = False
 
@@ -107,7 +107,8 @@ class WrappedOptimizer:
     def _share_new(self) -> None:
         given = [id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]]
         if (given != self._given or not all(map(is_frozen, self._frozen))) and not self._worker.seat.over:
-            self._optimizer.state_dict()  # copies the state out of the old shared memory
+            # Called for its side effect: copies the optimizer state out of the old shared memory.
+            self._optimizer.state_dict()
             self.exchange.retire()
             if (left_out := self._worker.seat.left_out) is not None:
                 left_out.were_wrapped += self.exchange.parameters
@@ -133,7 +134,8 @@ class WrappedOptimizer:
             self._share_new()
             self._share_cleared_state()
             optimizer._opt_called = True  # type: ignore[attr-defined]  # else LR schedulers warn of a missing step
-            if self.exchange.steps_by is not None:  # this path calls the original ``step``, which runs the step hooks
+            # Here ``_exchange`` calls the original ``step``, which runs the step hooks itself.
+            if self.exchange.steps_by is not None:
                 self._exchange()
                 return loss
             for hook in list(optimizer._optimizer_step_pre_hooks.values()):

@@ -133,7 +133,7 @@ def dates(texts: Sequence[str], *, dayfirst: bool | None) -> NDArray[np.datetime
             raise TwoWays(text, "the year may be in this century or the last", "write years with four digits")
     moments: NDArray[np.datetime64] = ways[0].to_numpy("datetime64[us]", copy=True)
     far = (moments < _FIRST) | (moments > _LAST)
-    if far.any():  # databases write 9999-12-31 23:59:59-05 for "no end date"
+    if far.any():  # outside the years 1 to 9999 in UTC, such as 9999-12-31 23:59:59-05: drops the time zone
         moments[far] = [np.datetime64(re.sub(r"[+-]\d\d:?(\d\d)?$", "", text)) for text in column[far]]
     return moments
 

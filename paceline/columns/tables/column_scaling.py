@@ -82,7 +82,8 @@ class Scaling(dict[str, list[Any]]):
 
 
 def fit(table: Table, names: Sequence[str], categories: Sequence[str], rows: NDArray[np.bool_] | None) -> Scaling:
-    """Returns the scaling saved with the run's initial weights, or else fits one to the rows where ``rows`` is True."""
+    """Returns the normalization of the columns: the one saved with the run's initial weights, if there is one.
+    Otherwise computes it from the rows where ``rows`` is True."""
     chosen = np.ones(len(table), bool) if rows is None else np.asarray(rows)
     if chosen.dtype != bool or chosen.shape != (len(table),):
         raise ConfigError(f"fit is no mask of the table's {len(table):,} rows", fix="give a boolean for each row")

@@ -76,7 +76,7 @@ def in_utc(moment: datetime) -> datetime:
     """Converts a time to UTC, and removes the time zone. A time without a time zone is taken as UTC."""
     try:
         return moment.astimezone(UTC).replace(tzinfo=None) if moment.tzinfo else moment
-    except OverflowError:  # for 9999-12-31 23:59:59-05, which databases write for "no end date"
+    except OverflowError:  # the time is out of range in UTC, such as 9999-12-31 23:59:59-05 ("no end date")
         return moment.replace(tzinfo=None)
 
 

@@ -19,7 +19,8 @@ from paceline.errors import ConfigError
 
 _ERRORS = {"#n/a", "#div/0!", "#value!", "#ref!", "#name?", "#num!", "#null!"}  # Excel's error values, in lower case
 _MISSING = {"", "n/a", "<na>", *_ERRORS}
-_WORDS = {"na", "nan", "null", "none"}  # mean "missing" in a column of numbers, dates or codes, but not in one of words
+# These texts mark a missing value in columns of numbers, dates or codes, but not in columns of words.
+_WORDS = {"na", "nan", "null", "none"}
 _LONG = 200  # columns with longer texts get dtype object, as numpy would pad all texts to the longest one
 
 

@@ -24,7 +24,7 @@ from paceline.columns.tables.text_encoding import encoding_of
 from paceline.columns.tables.workbooks import sheet_text
 from paceline.errors import ConfigError, HostError, UsageError
 
-MOST_BYTES = 2**30  # files with more text are refused
+MOST_BYTES = 2**30  # size limit of a table's uncompressed text; larger files are refused
 MOST_CELLS = 200_000_000
 _LONG_NUMBERS = ("decimal", "hugeint", "uhugeint")  # DuckDB types that would lose digits as floats
 _NESTED = ("array", "blob", "list", "map", "struct", "union", "variant")  # DuckDB types that a table cannot have
@@ -77,7 +77,8 @@ def _unpacked(path: Path, start: bytes) -> bytes:
                 return _all_of(packed, path.name)
         with zipfile.ZipFile(path) as archive:
             files = [one for one in archive.infolist() if not one.is_dir() and not one.filename.startswith("__MACOSX")]
-            if any(one.filename in ("[Content_Types].xml", "mimetype") for one in files):  # Excel, LibreOffice
+            # These entries identify an Excel or LibreOffice workbook.
+            if any(one.filename in ("[Content_Types].xml", "mimetype") for one in files):
                 if sum(one.file_size for one in files) > MOST_BYTES:
                     raise too_large(path.name)
                 return path.read_bytes()

@@ -108,7 +108,8 @@ def _decimal_mark(sep: str, rows: list[list[str]]) -> tuple[str, str]:
             what = f"numbers such as {shown[',']!r} are read with decimal commas"
             return "", f"{what}. If these are no decimals: read_table(..., decimal='.')"
         if shown.keys() == {"."} and sep == ";" and pattern is _ONE_MARK and _has_unclear_column(rows):
-            return "", ""  # undecided: files with decimal commas also have points in times (10.15) and sections (3.1)
+            # The mark stays unknown: even a file with decimal commas can have points, as in the time 10.15.
+            return "", ""
         if shown:
             return shown.popitem()[0] if len(shown) == 1 else "." if sep == "," else "", ""
     if sep in "\t|" and (unclear := next((cell for cell in cells if re.fullmatch(_UNCLEAR, cell)), "")):

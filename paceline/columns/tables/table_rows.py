@@ -40,7 +40,8 @@ def no_data(frame: Any, empty: NDArray[np.int64], decimal: str) -> dict[int, str
         if not _is_unit(row, below, of_figures):
             break
         found[place] = _first(row)
-    gaps = empty if 3 * len(empty) < len(frame) else empty[:0]  # ignores empty rows if they just double-space the file
+    # If a third of the rows or more are empty, they are only spacing, and do not mark where footnotes begin.
+    gaps = empty if 3 * len(empty) < len(frame) else empty[:0]
     notes = _notes(tail, rows.index[-_ROWS:], gaps, of_figures)
     rows = rows.drop(index=[*found, *notes]) if found or notes else rows
     totals: dict[int, str] = {}
@@ -89,7 +90,7 @@ def _notes(tail: list[list[str]], places: Any, gaps: Any, of_figures: set[int]) 
     data = [row for row in tail if _has_figures([row], of_figures)]
     usual = {
         at for row in data for at, cell in enumerate(row) if _NOTE.match(cell)
-    }  # the columns in which ordinary data also begins like a note
+    }  # indices of the columns in which data cells, too, begin like a footnote ("*", "Source:")
     found: dict[int, str] = {}
     for at in range(len(tail) - 1, 0, -1):
         row, place = tail[at], int(places[at])

@@ -16,7 +16,7 @@ _CODE_PAGES = {
     "cp1254": "çğıöşüâîû\u0307",
     "cp1250": "ąćęłńóśźż áčďéěíňóřšťúůýž áäčďéíĺľňóôŕšťúýž áéíóöőúüű ăâîşţ čćđšž",
     "cp1257": "ąčęėįšųūž āčēģīķļņšūž õäöüšž",
-    # cp1252 by another name, for texts that have accented letters of several languages.
+    # An alias of cp1252. This entry accepts texts that mix the accented letters of several languages.
     "windows-1252": "áðéíóúýþæö " + _WESTERN.replace(" ", ""),
 }
 _OTHER_SCRIPTS = ["cp1251", "cp1253", "cp1255", "cp1256", "gb18030", "big5", "cp932", "cp949"]

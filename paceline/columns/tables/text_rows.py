@@ -48,10 +48,11 @@ class TextRows:
         options = {"sep": self.sep, "names": names, "header": None, "index_col": False}
         options |= {"skipinitialspace": True, "skip_blank_lines": False, "low_memory": False, **self.how, **more}
         if pd.__version__.startswith("3.0."):
-            options["float_precision"] = "round_trip"  # later versions always read floats exactly
+            options["float_precision"] = "round_trip"  # pandas after 3.0 reads floats exactly without this option
         skipped = [*range(first), *(first + place for place in without)]
         try:
-            with warnings.catch_warnings(action="error", category=pd.errors.ParserWarning):  # fails on dropped fields
+            # Raises an error if pandas would drop the extra fields of a row.
+            with warnings.catch_warnings(action="error", category=pd.errors.ParserWarning):
                 frame = pd.read_csv(io.BytesIO(self.text), skiprows=skipped, **options)
         except pd.errors.EmptyDataError:
             return pd.DataFrame(columns=options["names"], dtype=object)

@@ -82,7 +82,7 @@ def _without_result(data: bytes, sheet: str) -> Iterator[tuple[int, int, str]]:
         path = next(_attribute(one, "Target") for one in links if _attribute(one, "Id") == named[sheet])
         text = archive.read(path.lstrip("/") if path.startswith("/") else f"xl/{path}").decode("utf-8-sig", "replace")
     found = _FORMULA.findall(text)
-    # XlsxWriter writes 0 as each result, and has Excel compute all of them when it opens the file.
+    # The library XlsxWriter stores 0 as every formula's result, and flags the file for recalculation by Excel.
     is_new = b"fullCalcOnLoad" in start and all(result in ("", "0") for _, _, result in found)
     for attributes, formula, result in found:
         place = re.search(r"\br=[\"']([A-Z]+)(\d+)", attributes)

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from paceline.embeddings.servers.row_server import RowServer, Snapshots
 
 MODULE = "paceline.embeddings.servers.keeper"
-NOT_NEEDED = b"no"  # second line of stdin if this process must exit, because another worker's keeper was first
+NOT_NEEDED = b"no"  # sent to this process's stdin to make it exit: another worker has already started the servers
 _PREFIX = "paceline-rows-"
 _LAUNCHER_S = 300.0  # time limit for the launcher to connect, which it does once every host has started this process
 _STRANGERS = 64  # maximum number of connections that are not authenticated yet
@@ -58,7 +58,7 @@ class KeeperOrder(msgspec.Struct, frozen=True):
 def main() -> NoReturn:
     if os.fork():  # detaches from the worker that started this process, which may be killed with its children
         os._exit(0)
-    # The run needs the rows for its last checkpoint.
+    # Ignore termination signals: the row servers must stay up until the last checkpoint is written.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *SENT_BEFORE_THE_END):
         signal.signal(number, signal.SIG_IGN)
     order = msgspec.json.decode(sys.stdin.buffer.readline(), type=KeeperOrder)

@@ -121,7 +121,7 @@ class RowClient:
             self._sockets[server] = row_sockets.connect(self._addresses[server], self._key, _START_S)
         try:
             row_sockets.send_message(self._sockets[server], request)
-        except BaseException:  # also Ctrl-C: half a message is of no use
+        except BaseException:  # even after Ctrl-C, a half-sent message makes the connection unusable
             self._hang_up(server)
             raise
         self._unread.add(server)

@@ -93,7 +93,7 @@ class RowHosts(RowHolder):
         return RowClient(row_messages.server_addresses(self._served.keepers), self._served.key, self._has_lost)
 
     def _watch(self, keeper: KeeperAddresses, key: bytes) -> None:
-        """Holds the connection that keeps a host's servers alive."""
+        """Holds a connection to the supervisor of a host's row servers. They stop when this connection closes."""
         try:
             with row_sockets.connect(keeper.keeper, key, _START_S) as sock:
                 self._keepers[threading.current_thread()] = sock

@@ -23,7 +23,8 @@ else:
 
 Rank = Annotated[int, msgspec.Meta(ge=0, lt=MAX_WORKERS)]
 Slot = Annotated[int, msgspec.Meta(ge=0, le=2)]
-FOR_STEP = 0  # the server's slot for a step's gradient; gradients sent for a norm alternate between slots 1 and 2
+# A server stores three gradients per worker: slot 0 for the optimizer step, slots 1 and 2 in turn for gradient norms.
+FOR_STEP = 0
 # States of a table. NEW: not yet handled by the launcher. EMPTY: in no checkpoint, so a worker must send its rows.
 # FILLED: ready for training.
 NEW, EMPTY, FILLED = range(3)
@@ -44,8 +45,8 @@ class OpenTable(RowMessage, frozen=True):
 
 
 class TableStatus(RowMessage, frozen=True):
-    """As a request, advances the table's state to at least ``state``. As an answer, has its state and number of
-    rows.
+    """Request: sets the table's state (NEW < EMPTY < FILLED) to at least ``state``. Answer: the table's current state
+    and number of rows.
     """
 
     table: Number
@@ -118,7 +119,7 @@ class StoreGradients(RowMessage, frozen=True):
 
 
 class RowNorm(RowMessage, frozen=True):
-    """Asks for the norm of the average of these tables' gradients in a slot. Answer: NormPart."""
+    """Asks for the norm of these tables' gradients, averaged over workers, on this server. Answer: NormPart."""
 
     optimizer: Number
     slot: Slot
@@ -204,7 +205,7 @@ class RowRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RowAddress(msgspec.Struct, frozen=True):
-    """Where a process listens: at an abstract Unix socket for its own ``host``, and at ``tcp`` for other hosts."""
+    """A process's address: an abstract Unix socket for clients on the same ``host``, and ``tcp`` for all others."""
 
     host: str  # identifies the machine: the result of ``this_host()``
     unix: bytes

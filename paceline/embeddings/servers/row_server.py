@@ -178,7 +178,7 @@ class RowServer:
         if optimizer not in self._applied:
             firsts = [table.opened.steps for table in self._tables.values() if table.opened.optimizer == optimizer]
             if not firsts:
-                return  # the request opens the optimizer's first table
+                return  # this server has no table of this optimizer yet
             file = os.open(self._folder / f"applied-{optimizer}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             self._applied[optimizer] = int.from_bytes(os.pread(file, 8, 0), "little") or firsts[0], file
         applied, file = self._applied[optimizer]
@@ -201,7 +201,7 @@ class RowServer:
     def _sent(
         self, optimizer: int, slot: int, weights: Mapping[int, float]
     ) -> dict[int, list[tuple[said.TableGradient, float]]]:
-        """Returns each table's stored gradients with their weights in the average, lowest rank first."""
+        """Returns, for each table, the workers' stored gradients in rank order, each with its averaging weight."""
         total, found = sum(weights.values()), dict[int, list[tuple[said.TableGradient, float]]]()
         for worker in sorted(weights):
             for gradient in self._gradients.get(optimizer, worker, slot).gradients:
@@ -218,7 +218,7 @@ class RowServer:
         return mean_of(gradients, [share for _, share in sent])
 
     def _norm(self, order: said.RowNorm) -> float | None:
-        # cached, since all workers ask for the same norm.
+        # The norm is cached, since all workers ask for the same one.
         if (request := msgspec.msgpack.encode(order)) not in self._norms:
             sent = self._sent(order.optimizer, order.slot, order.weights)
             averages = [self._average(sent[table]).values for table in order.tables if table in sent]

@@ -21,7 +21,7 @@ from paceline.network.job_key import JobKey
 MOST_BYTES = 1 << 32  # maximum message size: enough for the gradient of eight million rows of 128 floats
 _GREETING_S = 10.0
 _SILENT_S = 20  # the other host counts as lost after this long without a TCP acknowledgement
-_JOINED_BYTES = 1 << 16  # smaller messages are joined with their length prefix, to save a system call
+_JOINED_BYTES = 1 << 16  # a smaller message is sent together with its length prefix, in one system call
 _LENGTH, _CREDENTIALS = struct.Struct("<Q"), struct.Struct("3i")
 
 

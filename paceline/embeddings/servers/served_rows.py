@@ -43,7 +43,7 @@ class FetchedRows:
         self.ids, self.places = ids, places_by_server(ids, servers)
         self.values = torch.empty(len(ids), spec.width, dtype=DTYPES[spec.dtype])
         self.rare = torch.empty(len(ids), dtype=torch.bool) if spec.admit > 1 else None
-        # The table's step on each server when it was read; None: not read yet.
+        # For each server, the table's step count when these rows were read; None before the first read.
         self.steps: list[int | None] = [None] * servers
         self.early_share = 0.0  # highest fraction of new ids that get a row too early, as reported by any server
         self._asked = [bytes_of(ids if isinstance(own, slice) else ids.index_select(0, own)) for own in self.places]

@@ -53,7 +53,7 @@ def find_servers(run: RowCalls, job: Job, name: str, address: str) -> tuple[byte
         place = plan.hosts.index(this_host())
         if not run.agree(f"keeper-{place}", b""):
             _start_keeper(run, place, plan, name, address)
-    else:  # this host gets no servers, but may have files of servers from before it failed
+    else:  # this host runs no row servers now, but a crash may have left their files here
         keeper.delete_abandoned_rows(Path(folder_on_disk()))
     return plan.key, [_await_keeper(run, place) for place in range(len(plan.hosts))]
 

@@ -27,7 +27,8 @@ class StoredGradients:
 
     def put(self, order: StoreGradients, request: bytearray) -> None:
         """Stores a worker's gradients. ``request``: the encoded message that contained ``order``. Raises HostError."""
-        if order.deaths < self._deaths.get(order.worker, 0):  # the sender has been replaced, and has not noticed yet
+        # A late message from a worker process that was since replaced.
+        if order.deaths < self._deaths.get(order.worker, 0):
             raise HostError(f"another process has taken the place of worker {order.worker}")
         self._deaths[order.worker] = order.deaths
         place = order.optimizer, order.worker, order.slot

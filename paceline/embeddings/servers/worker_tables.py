@@ -45,14 +45,14 @@ class _WrappedTable:
 
 @dataclass
 class _OptimizerTables(clipping.SentForNorm):
-    """The embeddings of wrapped optimizer ``index``."""
+    """The embedding tables that one optimizer trains. ``index``: the optimizer's number among those wrapped."""
 
     index: int
     optimizer: optim.Optimizer
     tables: list[_WrappedTable] = field(default_factory=list)
     norms: int = 0  # how many times the tables' gradients were sent for a norm in this step
     is_wanted: bool = False  # True from the script's request for a gradient norm until the gradients are sent
-    # Worker -> weight in the average whose norm is taken; None: no gradients sent.
+    # Each worker's averaging weight for the current gradient norm; None if no gradients were sent for it.
     weights: dict[int, float] | None = None
     has_other_state: bool = False  # True if the script has loaded or cleared the optimizer's state after ``run.wrap``
 
@@ -89,7 +89,7 @@ class WorkerTables(Follower):
         for window in trainable_windows(optimizer):
             if any(window is table.window for table in self._tables):
                 raise ConfigError(
-                    "two wrapped optimizers have the same Embedding; its rows have the state of one",
+                    "two wrapped optimizers have the same Embedding; its rows can hold the state of only one",
                     fix="give the Embedding's parameters to one optimizer, and change its param_groups when needed",
                 )
             if isinstance(window.rows, LocalRows):
@@ -143,7 +143,8 @@ class WorkerTables(Follower):
             state = min(one.state for one in client.ask_all(said.TableStatus(table.number), said.TableStatus))
             if state == said.FILLED:
                 return
-            self._seat.rows.agree("plan", b"")  # called only to refresh ``is_first`` and to notice if the run has ended
+            # The result is unused: the call updates whether this is the first worker, and notices if the run has ended.
+            self._seat.rows.agree("plan", b"")
             if state == said.EMPTY and self._seat.is_first:
                 for head, records in table.window.rows.parts():
                     client.restore(table.number, head, records)
@@ -256,8 +257,8 @@ class WorkerTables(Follower):
         return [*self._optimizers.values()]
 
     def measuring(self, index: int) -> None:
-        """Sends the tables' gradients to the servers before the norm of the dense gradients is computed. That norm
-        waits for all workers, so no worker is more than one norm ahead, and two alternating slots are enough.
+        """Sends the tables' gradients to the servers before the norm of the dense gradients is computed. Computing that
+        norm is a barrier, so the servers need to keep only each worker's last two such gradients.
         """
         if (own := self._optimizers.get(index)) is not None and own.is_wanted and self._seat.counts():
             own.norms, own.weights = own.norms + 1, {}
@@ -271,7 +272,7 @@ class WorkerTables(Follower):
         own, dense = exchange, self._worker.exchanges[exchange.index]
         if own.is_wanted:  # not sent yet, because the script clips no dense parameter of this optimizer
             self._worker.norm(dense, bytes(len(dense.parameters)), order)
-        if own.weights is None:  # the script replays finished epochs, or runs in a forked process
+        if own.weights is None:  # nothing was sent: the script is skipping finished epochs, or was forked
             return 0.0
         tables = [table.number for table, is_chosen in zip(own.tables, chosen, strict=True) if is_chosen]
         asked = said.RowNorm(own.index, 1 + own.norms % 2, own.weights, tables, order)
@@ -279,7 +280,7 @@ class WorkerTables(Follower):
         return float(torch.linalg.vector_norm(torch.tensor(parts or [0.0], dtype=torch.float64), order))
 
     def clipped(self, exchange: _OptimizerTables, factor: Tensor) -> None:
-        """Does nothing: the step sends the clipped gradients."""
+        """Does nothing: the clipped gradients are sent to the row servers at ``optimizer.step()``."""
 
 
 def check_job(job: Job) -> None:

@@ -1,7 +1,7 @@
 """Reports a hash of a worker's first gradients. The launcher warns if two workers have computed the same ones.
 
-Equal gradients mean equal batches: the script draws its batches from random numbers that are the same on all workers,
-or its data set does not look at the index.
+Equal gradients mean equal batches: the script samples its batches with the same seed on all workers, or its data set
+ignores the index.
 """
 
 from __future__ import annotations

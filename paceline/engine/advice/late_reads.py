@@ -42,7 +42,8 @@ class LateReads:
         """Starts to record reads of these parameters' ``.grad``. Called after each optimizer step."""
         global _watching
         if self._is_on:
-            for parameter in parameters if self._read else ():  # reads before these parameters' own step are harmless
+            # Forget reads that came before the step: they are harmless.
+            for parameter in parameters if self._read else ():
                 self._read.pop(id(parameter), None)
             self._stepped.append(parameters)
             if _watching is not self:

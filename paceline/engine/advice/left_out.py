@@ -1,7 +1,7 @@
 """Warns of models, optimizers and loaders not passed to ``run.wrap``, and of evaluations not summed over workers.
 
-Only certain mistakes are reported. A script that reads its rank may shard the data itself, and one that reads the
-number of workers may adjust its schedules to it.
+Warns only if the mistake is beyond doubt. A script that reads its rank may shard the data itself, and one that reads
+the number of workers may adjust its schedules to it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _FIRST = 10  # the script is checked after this many steps, or batches if it has
 _NOT_SUMMED = warning(
     "each worker evaluated only its own part of the data, and the results were not added up",
     why="the data loader of the evaluation is wrapped, so its batches are divided among the workers",
-    fix="correct, seen = run.sum(correct, seen); for a figure that is no sum, as AUROC, do not wrap that loader",
+    fix="correct, seen = run.sum(correct, seen); for a metric that is no sum, like AUROC, do not wrap that loader",
 )
 _READ_ELSEWHERE = warning(
     "a thread reads the wrapped data loader while another trains, so some steps may miss this worker's gradient",
@@ -108,7 +108,7 @@ class LeftOut:
 
     @property
     def is_due(self) -> bool:
-        """True if the script has kept stepping a further optimizer, perhaps unwrapped, so a new check is due."""
+        """True if another optimizer, perhaps unwrapped, has taken enough steps that the check should run again."""
         return self._optimizers is not None and self._optimizers.has_new
 
     def _is_not_summed(self, loaders: int, progress: Progress, *, at_end: bool) -> bool:
@@ -156,8 +156,8 @@ class LeftOut:
             own = [
                 name
                 for (name, p), mark in zip(_own_parameters(model), marks, strict=False)
-                # Without a gradient, the script may only have assigned values, so do not warn. If no optimizer is
-                # wrapped, warn: some scripts clear gradients after each step.
+                # Skip a parameter without a gradient: the script may only have assigned to it. But do not skip it if no
+                # optimizer is wrapped, since some scripts clear gradients after each step.
                 if p.requires_grad and not (p.grad is None and exchanges)
                 if id(p) not in shared and mark_of([p]) != mark
             ]

@@ -22,7 +22,7 @@ class LossWatch:
         self._channel, self._rank, self._most = context.channel, context.rank, most
         self._in_a_row = 0  # number of NaN or infinite losses since the last finite one
         self._since = 0  # step at which the current streak of NaN or infinite losses began
-        # Last epoch with a finite loss. It starts as the epoch before the first logged loss.
+        # Last epoch with a finite loss. The first logged loss initializes it to the previous epoch.
         self._finite_epoch: int | None = None
         self._epoch = 0  # epoch of the newest loss
 
@@ -37,7 +37,7 @@ class LossWatch:
         self._in_a_row += 1
         if self._in_a_row == 1:
             self._since = step
-        # One warning is enough: the other workers' are usually NaN, too.
+        # Only worker 0 warns: the other workers' losses are usually NaN, too.
         if self._in_a_row == self._most and self._rank == 0:
             what = f"the loss is NaN or infinite since step {self._since}"
             self._channel.send(messages.Alarm(warning(what, why=_WHY, fix=_FIX)))

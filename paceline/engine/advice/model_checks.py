@@ -14,14 +14,14 @@ from torch.nn.modules.module import register_module_forward_hook
 from paceline.errors import warning
 
 T = TypeVar("T")
-_BATCHES_WITH_STATE = 3  # only this many first batches are checked for an RNN state carried between batches
+_BATCHES_WITH_STATE = 3  # number of initial batches that are checked for an RNN state carried between batches
 
 
 class OrderCheck:
     """Warns if the script draws random numbers before it first iterates over a wrapped ``range``.
 
-    It may be shuffling its data, in a different order on each worker. Calling the instance returns the item unchanged.
-    Create it at the point where the workers' RNG states begin to differ.
+    The script may be shuffling its data, in a different order on each worker. Create this object where the workers' RNG
+    states begin to differ. Calling it runs the check and returns its argument unchanged.
     """
 
     def __init__(self, tell: Callable[[str], None]) -> None:

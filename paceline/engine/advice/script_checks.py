@@ -19,7 +19,7 @@ class ScriptChecks:
     """Finds differences between the workers' scripts, from messages that the workers send."""
 
     def __init__(self) -> None:
-        # What is compared, such as ("data", loader, ...) or ("weights", line, ...) -> rank -> reported hash.
+        # Subject of a comparison, such as ("data", loader, ...) or ("weights", line, ...) -> {rank: reported hash}.
         self._fingerprints: dict[tuple[object, ...], dict[int, int]] = {}
         self._epochs: dict[int, int] = {}  # worker -> its current epoch
         self._ended: dict[int, int] = {}  # worker whose script has ended -> its last epoch
@@ -60,7 +60,7 @@ class ScriptChecks:
         return text
 
     def _differing(self, rank: int, fingerprint: int, *key: object) -> str:
-        """Records a worker's hash. Returns a text like "workers 0 and 1" if another's for ``key`` differs, else ""."""
+        """Records a worker's hash for ``key``. Returns a text like "workers 0 and 1" if two hashes differ, else ""."""
         known = self._fingerprints.setdefault(key, {})
         known[rank] = fingerprint
         other = next((other for other in sorted(known) if known[other] != fingerprint), None)
@@ -102,7 +102,7 @@ class ScriptChecks:
             return warning(
                 what,
                 why="the data set returns the same samples for different indices",
-                fix="return self.rows[index] in __getitem__(self, index); or, for data that can only be read on, make "
+                fix="return self.rows[index] in __getitem__(self, index); or, for data that is read in order, make "
                 "it an IterableDataset",
             )
         return warning(
@@ -115,7 +115,7 @@ class ScriptChecks:
     def _compare_same_samples(self, rank: int, same: messages.SameSamples) -> str:
         known = self._gradients.setdefault((same.epochs, same.mark), {})
         known[rank] = same
-        if 0 not in known:  # compare only with worker 0, which sends no report if the user was warned before
+        if 0 not in known:  # worker 0's report is the reference; it sends none once the user has been warned
             return ""
         other = next((other for other in known if _differ(known[0], known[other])), None)
         if other is None:

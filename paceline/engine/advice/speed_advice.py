@@ -14,14 +14,14 @@ FEWEST = 50  # fewest steps needed to judge a worker's speed; with fewer, start-
 def advice(workers: Mapping[int, Spent], option: str = "--balance") -> str:
     """Returns advice to balance batch sizes if one slow worker has held up the others; otherwise "".
 
-    ``option`` is how the advice spells ``--balance`` for this user.
+    ``option`` is the name to show for the ``--balance`` option.
     """
     step_s = {worker: spent.busy_s / spent.steps for worker, spent in workers.items() if spent.steps >= FEWEST}
     if len(step_s) < 2:
         return ""
     *others, slowest = sorted(step_s, key=step_s.__getitem__)
     times = step_s[slowest] / max(step_s[others[0]], 1e-9)
-    # Count only the waiting that the slow worker explains: workers also wait while a machine is down.
+    # Count only waiting that the slow worker can have caused: workers also wait while a machine is down.
     slower_s = {one: (step_s[slowest] - step_s[one]) * workers[slowest].steps for one in others}
     waited_s = sum(min(workers[one].waiting_s, slower_s[one]) for one in others)
     waited = waited_s / max(sum(workers[one].waiting_s + workers[one].busy_s for one in others), 1e-9)
@@ -29,7 +29,7 @@ def advice(workers: Mapping[int, Spent], option: str = "--balance") -> str:
         return ""
     text = f"worker {slowest} was {times:.1f} times slower than worker {others[0]}, and the others waited "
     text += f"{100 * waited:.0f} % of their time: use {option}"
-    # Compare throughput: n batches per step of the slowest worker, or n - 1 per step of the second slowest.
+    # Compare the throughput of all n workers at the slowest one's speed with that of n - 1 at the second slowest's.
     if len(step_s) * step_s[others[-1]] < len(others) * step_s[slowest]:
         text += f"; even without worker {slowest} the run would be faster"
     return text

@@ -138,8 +138,9 @@ class Checkpoints:
             self.directory.rmdir()
 
     def add(self, folder: Path) -> None:
-        """Moves a checkpoint received from another machine among this run's checkpoints, and deletes old ones. The
-        caller must have verified it with ``load`` and synced its files to disk. Raises OSError.
+        """Adds a checkpoint received from another machine to this run's checkpoints, and deletes old ones.
+
+        The caller must have verified it with ``load`` and synced its files to disk. Raises OSError.
         """
         new = self.directory / folder.name
         _sync(folder)

@@ -53,8 +53,8 @@ class Keeper:
         self.values = KeptValues()
         self._buffers: list[ModelBuffers] = []
         self.models: list[nn.Module] = []  # the wrapped models
-        # Set if a state was loaded before the script wrapped its optimizers. Call it afterwards, to restore their
-        # hyper-parameters and the model buffers.
+        # A callback that restores hyper-parameters and model buffers. Set if a state was loaded before the script
+        # wrapped its optimizers; call it once they are wrapped.
         self.rest: Callable[[], None] | None = None
         self.rows: KeepRows | None = None  # takes a snapshot on the embedding servers, if the script uses any
 

@@ -46,7 +46,7 @@ class SaveTimes:
 
     @property
     def is_worthwhile(self) -> bool:
-        """True if a checkpoint should be saved now if the script raises an exception."""
+        """True if a checkpoint is worth saving, should the script raise an exception now."""
         return is_worth_saving(self._job, time.monotonic() - self._first_s if self._first_s is not None else 0.0)
 
     def restart(self) -> None:

@@ -25,8 +25,8 @@ from paceline.params.packing import Tensors
 from paceline.protocol import messages
 from paceline.protocol.log import Entry
 
-# Converts the size of the embedding rows into a cost in training time, since writing them slows training down. This
-# value results in 100 s between automatic checkpoints per GB of rows.
+# Bytes of embedding rows whose saving is assumed to cost one second of training time. With this value, automatic
+# checkpoints are 100 s apart per GB of rows.
 _ROW_BYTES_A_SECOND = 2e9
 
 
@@ -60,12 +60,12 @@ class Saving:
 
     @property
     def is_worthwhile(self) -> bool:
-        """True if a checkpoint should be saved if the script raises an exception now."""
+        """True if a checkpoint is worth saving, should the script raise an exception now."""
         return self._times.is_worthwhile
 
     @property
     def is_late(self) -> bool:
-        """True if it is time for a checkpoint that this worker must request: no worker of lower rank is training."""
+        """True if a timed checkpoint is due and this worker must request it, as the lowest rank that is training."""
         if not self._times.is_due:
             return False
         board = self._board
@@ -74,7 +74,7 @@ class Saving:
         return all(board.gone[worker] or board.parked[worker] for worker in range(self._context.rank))
 
     def was_asked_for(self) -> None:
-        """Restarts the time until the next checkpoint. Called when this worker has requested a checkpoint."""
+        """Restarts the timer for the next checkpoint. Called when this worker has requested a checkpoint."""
         self._times.restart()
 
     def after(self, number: int, before: int, step: int, *, shares: bool, is_asked: bool) -> None:

@@ -108,9 +108,7 @@ def needs_nothing(scheduler: LRScheduler) -> bool:
 
 
 class Replay:
-    """Sets a scheduler to a given step count, by restoring the state that it had when this object was created and
-    stepping it forward.
-    """
+    """Sets a scheduler to a given step count: restores a snapshot taken in ``__init__``, then steps it forward."""
 
     def __init__(self, scheduler: LRScheduler) -> None:
         self._scheduler, self._state, self._steps = scheduler, dict(scheduler.state_dict()), scheduler.last_epoch
@@ -118,7 +116,9 @@ class Replay:
         self._rates = [restore({key: group[key] for key in _CHANGED if key in group}) for group in groups]
 
     def to(self, steps: int) -> None:
-        """Rewinds or advances the scheduler to ``steps`` steps, but not to before this object was created."""
+        """Rewinds or advances the scheduler to step ``steps``. Cannot rewind past the snapshot taken in
+        ``__init__``.
+        """
         steps = max(steps, self._steps)
         if self._scheduler.last_epoch == steps:
             return

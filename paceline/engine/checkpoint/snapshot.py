@@ -177,7 +177,7 @@ class Resumed:
         whose = rank if rank in there else there[rank % len(there)]
         document, tensors = self._loaded.documents[f"worker-{whose}"], dict(self._tensors(f"worker-{whose}"))
         if self._before.sends_gradients and not self._now.sends_gradients:
-            # Each worker now takes local steps with an optimizer of its own, which continues from the shared state.
+            # The run resumes with local SGD: each worker's own optimizer starts from the saved shared optimizer state.
             own = [self._by_place(self._shared_states(), index, one) for index, one in enumerate(exchanges)]
             packed = [pack_state(states, tensors, f"own.{index}") for index, states in enumerate(own)]
             document = document | {"own": packed + document["own"][len(packed) :]}

@@ -73,8 +73,8 @@ class BatchGradients:
         self.own_samples, self.factor, self._exchanges[0].was_finite = 0.0, None, True
 
     def await_others(self) -> None:
-        """Blocks until all active workers have reached this step. Their scripts then have the state from before the
-        step, and keep it until this worker has taken part.
+        """Blocks until all active workers have reached this step. They cannot finish the step without this worker, so
+        their schedulers and hyper-parameters stay as they were before the step.
         """
         with self._lock:
             self._claims.claim(self._step, self._rank, None)
@@ -99,8 +99,8 @@ class BatchGradients:
         return turn
 
     def _compare_buffers(self, members: Sequence[int]) -> None:
-        """Warns if another worker has begun this step with different model buffers. Workers that were restarted are no
-        evidence of that, since they reach the step before they publish buffers.
+        """Warns if another worker has begun this step with different model buffers. Ignores restarted workers, which
+        reach the step before they publish their buffers.
         """
         others = [w for w in members if w != self._rank and self._claims.has_arrived(self._step, w)]
         is_written = any(not self._board.deaths[worker] for worker in others)
@@ -205,7 +205,7 @@ class BatchGradients:
         if not claims.have_one_setting(step):
             self.tell_once("settings", one_hash.settings_differ(number))
         counted = [batch for batch in range(step.count) if slots[batch].weight(number) > 0]
-        self._take_buffers(number - 1)  # restores the buffers from before the step, in case no batch is valid
+        self._take_buffers(number - 1)  # the buffers from before the step stay if no batch's gradient is used
         for buffers in self.buffers:
             buffers.average(number, counted)
             buffers.publish_buffers(number, 1.0, self.per_step)

@@ -43,7 +43,7 @@ class Sizes:
         self._windows = Windows(context.board.windows, context.board.workers)
         self._meter = Meter()
         self._trains, self._may_differ, self._size_of = trains, may_differ, size_of
-        self._loaders: set[int] = set()  # loaders that are balanced, or for which a warning said why they are not
+        self._loaders: set[int] = set()  # loaders with batch sizes chosen by speed, or with a warning why not
         self._place = (0, 0)  # ID of the epoch, and number of batches read, at the last step
         self._computed_s = 0.0  # total computing time up to the last step, in seconds
         self._batches: int | None = None  # batches that the script reads per optimizer step; 0 if that varies
@@ -85,7 +85,7 @@ class Sizes:
                 "batches of batch_size from numbered samples"
             )
         batches = read - (read_before if key == key_before else 0)
-        if batches <= 0 or not key_before:  # a restarted worker begins within an epoch
+        if batches <= 0 or not key_before:  # no earlier step to compare with, as after a restart within an epoch
             return
         self._batches = batches if self._batches is None else self._batches
         if self._batches and (read_before % self._batches if key == key_before else batches != self._batches):

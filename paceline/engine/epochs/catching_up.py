@@ -1,8 +1,9 @@
-"""Replays the finished epochs until a new worker's script has caught up with the other workers.
+"""Fast-forwards a new worker's script through the epochs that the run has already finished.
 
-A new worker runs the script from the top. In each finished epoch the script gets a single dummy batch, the *ghost*,
-whose effects are undone (docs/design/faults.md). A worker that replaces a dead worker replays the dead worker's epochs.
-An added worker replays the epochs that all others have finished, and a resumed run those in the checkpoint.
+A new worker runs the script from the top and *replays* each finished epoch: the loader yields one dummy batch (a
+"ghost" in the code), whose effects are undone (docs/design/faults.md). A dead worker's replacement replays the epochs
+that the dead worker had finished. A worker added to a running job replays those that all others have finished. A
+resumed run replays those in the checkpoint.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ class CatchingUp:
         resume = None if is_newcomer else context.resume
         self.resumed = None if resume is None else Resumed(resume, context.job.pace)
         self.joined = not is_newcomer and self.resumed is None  # True once this worker takes part in the run's steps
-        self._behind: dict[int, int] = {}  # loader -> number of finished epochs that the script has still to replay
+        self._behind: dict[int, int] = {}  # loader -> number of finished epochs left to replay
         self._done: dict[int, int] = {}  # loader -> number of epochs that the script has replayed
-        self._ghosts: dict[int, int] = {}  # loader -> what is replayed now: _EVALUATED, _TRAINED, or 0 if nothing is
+        self._ghosts: dict[int, int] = {}  # loader -> kind of pass being replayed: _EVALUATED, _TRAINED, 0 for none
         if self.is_added:
             self.count_behind()
         elif not self.joined:
@@ -41,22 +42,23 @@ class CatchingUp:
         # ``_restore`` loads the script's schedulers and hyper-parameters. None once the script has got a real batch.
         self._restore: Callable[[], None] | None = None
         self._is_restored = True
-        self.is_to_ask = False  # True while this joining worker has still to copy another worker's schedulers
+        self.is_to_ask = False  # True until this joining worker has copied another worker's schedulers
 
     @property
     def is_behind(self) -> bool:
-        """True while the script must still replay finished epochs. Evaluations need no replay."""
+        """True while finished training epochs are left for the script to replay, with one dummy batch each."""
         return not self.joined and not all(map(self._is_evaluation, self._behind))
 
     @property
     def is_repeating(self) -> bool:
-        """True while the script replays finished epochs. If the run is within an epoch, stays True until this worker
-        joins."""
+        """True while the script replays finished epochs. If the run has already begun the next epoch, stays True until
+        this worker takes part in the run's steps.
+        """
         return self.is_behind or (not self.joined and self.last is not None and self._had_begun_next())
 
     @property
     def is_through(self) -> bool:
-        """True if a resumed run's script has replayed all finished epochs, and the run had begun no other epoch."""
+        """True once a resumed script has replayed all finished epochs, if the checkpoint was saved between epochs."""
         return self.resumed is not None and self.last is not None and not self.is_repeating
 
     def _had_begun_next(self) -> bool:
@@ -77,15 +79,15 @@ class CatchingUp:
 
     @property
     def is_added(self) -> bool:
-        """True if this worker was added to a running job and has not joined yet, so no other worker waits for it."""
+        """True if this worker was added to a running job, but does not take part in its steps yet."""
         return not self.joined and self.resumed is None and self._board.gone[self._rank] == LEFT
 
     def count_behind(self, begins: int | None = None) -> bool:
-        """Returns True if the script must still replay finished epochs. For an added worker, counts these epochs anew,
-        since the other workers finish more epochs in the meantime.
+        """Returns True if finished epochs are left to replay. If this worker was added to a running job, recounts them
+        first, since the other workers keep training.
 
-        ``begins``: the loader over which a training epoch begins now. If no epoch of this loader is left to replay, the
-        worker can join.
+        ``begins``: the loader whose training epoch begins now. The worker can join if it has replayed all finished
+        epochs of this loader.
         """
         if self.is_added:
             others, done = self.others, self._done
@@ -153,16 +155,17 @@ class CatchingUp:
         return any(board.look(loader, number, worker)[2] for worker in range(board.width))
 
     def needs_ghost(self, *, is_first: bool, may_be_empty: bool) -> bool:
-        """Returns True if the script must get a dummy batch, because it would get no batch in this epoch. ``is_first``:
-        True if the script has had no batch in this epoch yet. ``may_be_empty``: True if other workers may have read all
-        batches.
+        """Returns True if the script needs a dummy batch, because its loop would otherwise be empty in this epoch.
+
+        ``is_first``: True if the script has had no batch in this epoch yet. ``may_be_empty``: True if other workers may
+        have read all batches.
         """
         self.has_ghost = is_first and (may_be_empty or self._restore is not None)
         return self.has_ghost
 
     def undo_ghost(self) -> None:
         """Undoes a dummy batch's effects on schedulers and hyper-parameters. ``ScriptLoops`` drops its gradients."""
-        self.restore_once()  # usually done before the first batch, but this epoch may have had no batch
+        self.restore_once()  # normally runs before the first batch, but the epoch may have been empty
         if self.has_ghost and self._restore is not None:
             self._restore()
         self.has_ghost, self.joined_in = False, None

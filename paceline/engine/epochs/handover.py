@@ -32,11 +32,11 @@ class Handover:
         self._exchanges, self._keeper = exchanges, keeper
 
     def announce_request(self) -> None:
-        """Announces that this worker will ask for a script's state, and so cannot send its own to joining workers."""
+        """Announces that this joining worker needs another worker's script state, so it has none to send to others."""
         self._board.asks[self._rank] = self._board.answers[self._rank] + 1
 
     def forgo(self) -> None:
-        """Withdraws this worker's announcement that it will ask for another script's state."""
+        """Announces that this worker no longer needs another worker's script state (schedulers, hyper-parameters)."""
         self._board.asks[self._rank] = self._board.answers[self._rank]
 
     def request_state(self) -> snapshot.Own | None:
@@ -82,8 +82,8 @@ class Handover:
     def answer(self, own: snapshot.Own | None = None, *, is_behind: bool = False) -> None:
         """Sends this script's state to joining workers that have asked for it, between two steps or during a wait.
 
-        ``own``: a state that this script has still to load; it is sent instead of the current state. ``is_behind``:
-        True to tell the receivers that the state may be from an earlier step.
+        ``own``: a state that this worker has received but not loaded yet; it is sent instead of the current state.
+        ``is_behind``: True to tell the receivers that the state may be from an earlier step.
         """
         board, lock = self._board, self._context.lock
         if not asking(board) or self._rank in asking(board):

@@ -16,8 +16,10 @@ def size_bytes(workers: int) -> int:
 
 
 class Leases:
-    """Reserves batches of one loader for this worker. Calls ``tell``, while holding the run's lock, with the number of
-    returned batches that any worker can take."""
+    """Reserves batches of one loader for this worker.
+
+    ``tell``: called under the run's lock with the number of batches that workers have given back unused.
+    """
 
     def __init__(
         self, memory: Memory, segment: int, lock: Lock, rank: int, workers: int, tell: Callable[[int], None]
@@ -43,7 +45,7 @@ class Leases:
             self._tell(self.ledger.returned)
 
     def open(self, epoch: int, gone: Sequence[int] | memoryview[int]) -> None:
-        """Begins an epoch, and reserves one of its first batches for each worker that is not ``gone``."""
+        """Begins an epoch, and reserves a first batch for each worker. Skips ranks for which ``gone`` is nonzero."""
         with self._changing() as ledger:
             ledger.open(epoch, self._rank, [worker for worker in range(len(gone)) if not gone[worker]])
         self._begun, self._secured, self._total, self._is_exhausted = 0, None, None, False
@@ -58,7 +60,7 @@ class Leases:
         return drawn
 
     def draw_ahead(self) -> None:
-        """Does nothing: a local worker needs no preparation for its next batch reservation."""
+        """Does nothing: a worker on this host reserves batches without delay, so it need not prefetch a reservation."""
 
     def begin_lease(self) -> bool:
         with self._lock:
@@ -96,8 +98,8 @@ class Leases:
             return self.ledger.is_new
 
     def refill(self, epoch: int, first: int, before: Sequence[int], committed: int = 0) -> None:
-        """Restores which batches of a checkpoint's unfinished epoch are left, unless another worker has done so. The
-        arguments are what ``Ledger.left`` returned when the checkpoint was saved.
+        """Restores the list of untrained batches of a checkpoint's unfinished epoch, unless another worker has done so.
+        The arguments are what ``Ledger.left`` returned when the checkpoint was saved.
         """
         with self._changing() as ledger:
             if epoch >= 0 and ledger.is_new:
@@ -106,9 +108,8 @@ class Leases:
     def release_leases(self, *, trained: bool, is_over: bool = False) -> None:
         """Ends this worker's epoch, and lets other workers take its unread batches.
 
-        If this worker has not ``trained``, or training ``is_over``, also gives back batches that were read but not
-        trained on. Raises ConfigError if the script read more batches without training than can be given back
-        (``RING``).
+        Also gives back batches that were read but not trained on, if ``trained`` is False or training has ended
+        (``is_over``). Raises ConfigError if there are more such batches than can be tracked (``RING``).
         """
         if not trained and self._begun > RING:
             raise ConfigError(

@@ -52,7 +52,7 @@ class Membership:
         board, joined = self._board, self._catching_up.joined
         for exchange in self._exchanges if joined else ():
             exchange.serve()
-        in_run = joined or self._catching_up.resumed is not None  # a resumed worker needs no joining to take part
+        in_run = joined or self._catching_up.resumed is not None  # in a resumed run, workers take part from the start
         if in_run:
             self._is_asked = True
             self.answer()
@@ -84,8 +84,10 @@ class Membership:
             self.answer()
 
     def answer(self) -> None:
-        """Sends this script's schedulers and hyper-parameters to joining workers that have asked for them. If the
-        script has still to load them, sends the values that it will load. If neither is ready, sends nothing yet.
+        """Sends this script's schedulers and hyper-parameters to joining workers that have asked for them.
+
+        If this worker has received such values but not loaded them yet, forwards those. If it has no up-to-date values,
+        it answers in a later call.
         """
         if not self._is_asked:
             return
@@ -160,8 +162,9 @@ class Membership:
         return True
 
     def _begin_as_slowest(self, loaders: int, begins: int | None) -> bool:
-        """Sets an added worker's epoch counts to those of the slowest worker. Returns False if it must first replay
-        more finished epochs. Call it under the run's lock."""
+        """Sets this new worker's counts of finished epochs to those of the slowest worker. Returns False if this worker
+        must first replay more finished epochs. Call it under the run's lock.
+        """
         board, rank, catching_up = self._board, self._rank, self._catching_up
         if catching_up.count_behind(begins):
             return False
@@ -205,7 +208,8 @@ class Membership:
             progress.look = (math.nan if loss is None else loss, samples)  # JSON has null for NaN and infinity
 
             def take() -> None:
-                # Only a worker's own random state is restored: two workers must not draw the same random numbers.
+                # Restore the RNG state only if this rank has saved it: two workers must not draw the same random
+                # numbers.
                 self._saving.keeper.load(document, tensors, self._exchanges, random=is_its_own)
                 if is_its_own and "record" in document:  # checkpoints of version 0.1.0 have no "record" entry
                     self._record.resume(document["record"])

@@ -32,10 +32,10 @@ class Batches:
         self._progress, self._catching_up, self._ending = parts.progress, parts.catching_up, parts.ending
         self._saving, self._parking, self._membership = parts.saving, parking, membership
         self._record, self._settling, self._gradients = parts.own_record, parts.settling, parts.batch_gradients
-        self._marks = 0  # a number that changes whenever a backward pass adds to a gradient, as last reported
+        self._marks = 0  # version counter of the gradients, as last reported; each backward pass changes it
         self._held: dict[int, int] = {}  # loader -> number of batches read ahead, which the next step does not use
         self.sizes: list[int] = []  # batch size of each loader, 0 if unknown
-        # ``dealt_anew``: loaders whose unfinished epoch is divided again, after a resume with another batch size.
+        # ``dealt_anew``: loaders whose unfinished epoch is resharded, because the run resumed with another batch size.
         self.dealt_anew: dict[int, TrainedBatches] = {}
         self._deals = Deals(context, parts.leases)
         self._own = OwnPasses()
@@ -78,9 +78,7 @@ class Batches:
         return self._number(loader) if own is None or not self._latest[loader].trains else own
 
     def _number(self, loader: int) -> int:
-        """Returns how many epochs over the loader this worker has finished. Counts only epochs at whose end all workers
-        wait for each other.
-        """
+        """Returns how many epochs of this loader the worker has finished. Counts only epochs that end in a barrier."""
         return self._board.passes(loader)[self._rank]
 
     def leases(self, loader: int) -> Leases | None:
@@ -135,7 +133,7 @@ class Batches:
 
     def _may_differ(self, loader: int) -> bool:
         """True if workers may get batches of unequal size, which requires that the script trains on this loader alone.
-        If a second loader may be for training too, returns False until the epoch's first step shows that it is not.
+        While another loader might also be used for training, returns False until the epoch's first step.
         """
         begun = self._latest[loader]
         others = [index for index in range(self.count) if index != loader]
@@ -193,7 +191,7 @@ class Batches:
         return needs
 
     def tell_returned(self, loader: int, count: int) -> None:
-        """Publishes how many batches workers have returned unused, for any worker to take. Needs the run's lock."""
+        """Publishes the number of unused batches that workers have given back. Call it under the run's lock."""
         board = self._board
         if board.returned[loader] != count:
             board.returned[loader] = count

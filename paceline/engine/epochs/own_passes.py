@@ -1,4 +1,4 @@
-"""Finds loaders that the script trains on without a barrier of all workers at the end of each epoch.
+"""Detects training loaders whose epochs do not end in a barrier of all workers.
 
 There are two cases. A script may call ``next(iter(loader))`` for every batch. Or it restarts a short loader while it
 iterates over a longer one; workers then wait for each other only at the end of the longer loader.
@@ -15,7 +15,7 @@ _FIRST = 1 << 31  # epochs that a worker counts without the other workers are nu
 
 @dataclass
 class BegunPass:
-    """One iteration of this worker's script over one loader."""
+    """The state of one loop of this worker's script over a loader: a training epoch or an evaluation."""
 
     length: int  # ``len(loader)``; -1 if this may differ between workers
     trains: bool  # True if the model was in training mode when the pass began
@@ -23,10 +23,10 @@ class BegunPass:
     steps: int  # number of this worker's optimizer steps before the pass
     marks: int  # version counter of the gradients when this pass began; every backward pass changes it
     trained_on: int | None  # number of the loader that the script trained on before this pass
-    last: int = 0  # number of batches, of all loaders, that the script had read up to this pass's latest batch
+    last: int = 0  # like ``begun``, but counted up to this loop's latest batch
     has_batch: bool = False
     was_a_look: bool = False  # True if the script took one batch and left, as ``next(iter(loader))`` does
-    may_be_empty: bool = False  # True if the shard has no batch, or a dead worker with this rank had begun it
+    may_be_empty: bool = False  # True if the shard is empty, or this worker's dead predecessor had begun it
 
 
 class OwnPasses:
@@ -34,7 +34,7 @@ class OwnPasses:
     all workers shuffle alike and read different shards."""
 
     def __init__(self) -> None:
-        self.latest: dict[int, BegunPass] = {}  # loader -> the script's latest iteration over it
+        self.latest: dict[int, BegunPass] = {}  # loader -> the script's latest loop over it
         self.beside: set[int] = set()  # short loaders that the script restarts while it iterates over a longer loader
         self.empty: dict[int, int] = {}  # loader -> number of training epochs in a row without a batch
         self._counts: dict[int, int] = {}  # loader -> epochs that this worker has finished alone since the last barrier
@@ -69,7 +69,7 @@ class OwnPasses:
         return None
 
     def is_beside(self, loader: int, one: BegunPass) -> bool:
-        """True if the script has read ``loader`` for training since it began ``one``, a pass over another loader."""
+        """True if the script has read training batches from ``loader`` during ``one``, a loop over another loader."""
         other = self.latest[loader]
         return other.trains and other.last > one.begun
 

@@ -1,8 +1,8 @@
-"""Records a script's counters before each training batch, so that a replacement of the worker can restore them.
+"""Records a script's counters before each training batch, so that a restarted worker can restore them.
 
-A replacement replays each finished epoch with one batch, so everything that the script counts per batch is too low. The
-step counts of learning-rate schedulers and the numbers given to ``run.keep`` are restored from the record. The record
-also has the script's other numeric variables: if they differ after a restart, a warning says how to keep them.
+A restarted script runs each finished epoch with only one batch, so everything that it counts per batch is too low. The
+record restores the step counts of learning-rate schedulers and the numbers given to ``run.keep``. It also has the
+script's other numeric variables: if they differ after a restart, a warning says how to keep them.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class OwnRecord:
         self._numbers = ScriptNumbers(self._is_left_out)
         self._replays: list[Replay] | None = None
         self._schedules: list[ref[LRScheduler]] = []
-        # (finished epochs, number of optimizers) when the script's schedulers were last searched for
+        # (finished epochs, number of optimizers) at the last search for the script's schedulers
         self._known: tuple[int, int] | None = None
         self._pace: list[int] = []  # for each scheduler, how many steps it takes per optimizer step
         # At the last optimizer step: (this worker's steps, finished epochs, step count of each scheduler).
@@ -71,8 +71,8 @@ class OwnRecord:
         self._first: dict[str, Number] = {}  # values of the script's numeric variables before its first batch
         self._averages: WeightAverages | None = None  # finds weight averages (EMA); only set after a restart
         self._found: dict[str, Any] = {}  # name -> weight average (such as an EMA) that the restart has reset
-        self._looks = 2  # number of batches for which the search for reset weight averages continues
-        # Only the lowest restarted rank warns, and only after its first restart: one warning is enough.
+        self._looks = 2  # how many more batches trigger a search for EMA models that the restart has reset
+        # Of the restarted workers, only the lowest rank warns, and only after its first restart.
         self._tells = sum(context.board.deaths[: context.rank + 1]) <= 1
         self._who = f"the script of worker {context.rank} was started again, and"
 
@@ -132,7 +132,7 @@ class OwnRecord:
     def _count_schedules(self) -> list[int]:
         counts = [one.last_epoch for one in self._outer()]
         steps, passes, before = self._counted
-        if len(self._pace) != len(counts):  # the script has created or dropped a schedule
+        if len(self._pace) != len(counts):  # the script has created or dropped a scheduler
             self._pace = []
         if self._progress.own_steps > steps:
             # Measure only within one epoch, since some schedulers also step at the end of each epoch.
@@ -204,7 +204,7 @@ class OwnRecord:
         for index, schedule in enumerate(schedules):
             pace = self._pace[index] if self._pace else 0
             counts = [one.schedules[index] + pace * (one.place not in (place, (0, 0))) for one in records]
-            # Avoids torch's warning about the order of steps.
+            # Suppresses torch's warning that ``scheduler.step()`` was called before ``optimizer.step()``.
             schedule.optimizer._opt_called = True  # type: ignore[attr-defined]
             for _ in range(max(counts, default=0) - schedule.last_epoch):
                 schedule.step()

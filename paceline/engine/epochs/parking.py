@@ -29,8 +29,9 @@ class Parking:
         self._last: Sequence[int] = ()  # the workers that finished the last training epoch
 
     def at_tail(self, loader: int, *, is_trained: bool) -> bool:
-        """Blocks a worker that has no batches left. Returns True if other workers have returned unused batches that it
-        can take, False if the epoch is over. ``is_trained``: False if the loader may be for evaluation only."""
+        """Blocks a worker that has no batches left. Returns True if other workers have given back unused batches for it
+        to take, False if the epoch has ended. ``is_trained``: False if the loader may be for evaluation only.
+        """
         place = loader + 1 + TAIL + (0 if is_trained else EMPTY)
         return self._wait_at_tail(place, more_at_tail, partial(self._settling.end_leases, loader, self._rank))
 
@@ -91,8 +92,8 @@ class Parking:
             if loader in self._leases:
                 self._settling.drain(loader)
             elif (dealt := board.shares.dealt(loader, passes[self._rank] - 1)) is not None:
-                # Decide now whether a dead worker's batches are divided again. This worker's next step would not wait
-                # for workers that still wait for this decision.
+                # Decide now whether a dead worker's batches are redistributed. Otherwise this worker's next step would
+                # run without the workers that are blocked on this decision.
                 self._settling.end_deal(loader, passes[self._rank], dealt.newest)
         self._context.ring()
 
@@ -128,7 +129,7 @@ class Parking:
         for exchange in self._exchanges:
             if not trained:
                 exchange.meeting.catch_up()
-            if not exchange.in_period:  # refreshing would overwrite local-SGD steps that are not averaged yet
+            if not exchange.in_period:  # copying the shared parameters would undo local-SGD steps not yet averaged
                 exchange.refresh(looked)
         progress.catch_up()
         progress.waited_since(begun)

@@ -23,7 +23,7 @@ class Deals:
         self.is_shared = context.job.data == "shared"
         self._leased, self._is_in_steps = leased, context.job.batches_per_step is not None
         self._deals: dict[int, Deal | None] = {}  # loader -> this worker's shard of the current epoch
-        self._reading: dict[int, tuple[int, int]] = {}  # loader -> (epoch, how often its batches were divided before)
+        self._reading: dict[int, tuple[int, int]] = {}  # loader -> (epoch, number of times it was resharded)
 
     def current_deal(self, loader: int) -> Deal | None:
         """Returns this worker's shard of the current epoch, or of an epoch that would begin now. Returns None unless
@@ -31,7 +31,7 @@ class Deals:
         return self._deals[loader] if loader in self._deals else self._undealt()
 
     def number(self, loader: int) -> int | None:
-        """Returns how often the epoch's batches had been divided before this worker's shard; None without shards."""
+        """Returns how often the epoch had been resharded when this worker got its shard; None without shards."""
         return self._reading[loader][1] if loader in self._reading else None
 
     def settle(self, loader: int, number: int, *, trains: bool) -> bool:
@@ -79,9 +79,10 @@ class Deals:
         return self.is_shared and loader not in self._leased and not self._is_in_steps
 
     def _first_to_read(self, loader: int, number: int, dealt: Dealt) -> int:
-        """Returns the number of the first division of the epoch in which this worker reads a shard. The batches are
-        divided again whenever a worker is lost. A replacement continues in the division that the dead worker had
-        reached.
+        """Returns the index of the first sharding of this epoch that this worker reads.
+
+        An epoch is resharded whenever a worker is lost. A restarted worker continues with the sharding that its dead
+        predecessor had reached.
         """
         key = self._board.places[2 * self._rank]
         for deal in range(dealt.newest, dealt.first, -1):

@@ -31,15 +31,15 @@ class Passes(Batches):
         self._open: set[int] = set()  # loaders with an unfinished epoch in which this worker has a shard
         # Loops that the script has just left with ``break``: (loader, version counter of the gradients).
         self._leaving: list[tuple[int, int]] = []
-        self._left: set[int] = set()  # loaders left with ``break``, where this worker has still to wait for the others
+        self._left: set[int] = set()  # loaders left with ``break`` whose end-of-epoch barrier is still ahead
         # Loaders that the script left after one batch, as ``next(iter(loader))`` does -> (number of steps, version
         # counter of the gradients, samples read before the batch). The sample count is None inside another loop.
         self._taken: dict[int, tuple[int, int, int | None]] = {}
         self._past = PastPasses(parts.context.directory)
         self.has_begun = False  # True once the script has iterated over a wrapped loader
         self.read_by: int | None = None  # ID of the thread that began the last loop over a loader
-        # If the script has loaded parameters of an earlier epoch: (loader of each epoch up to that one, size in bytes
-        # of the ``run.sum`` results then).
+        # Set if the script has loaded parameters that it saved after an earlier epoch: (the loader of each epoch up to
+        # that one, size in bytes of the stored ``run.sum`` results at that time).
         self._loaded: tuple[list[int], int] | None = None
         self._has_state = False  # True if the restarted script has loaded a state into its optimizer
         self.sums_before = 0  # bytes of ``run.sum`` results from epochs that the script has skipped
@@ -70,9 +70,11 @@ class Passes(Batches):
     # --- a pass begins ---
 
     def loads(self, mark: int = 0, *, state: bool = False) -> None:
-        """Called when a restarted worker's script loads parameters, or an optimizer's ``state``, before its first
-        epoch. ``mark``: hash of the parameters, 0 if it has loaded none. A script that loads both continues from its
-        own checkpoint, and skips the epochs before that."""
+        """Called when a restarted script loads a checkpoint of its own before its first epoch.
+
+        ``mark``: hash of the loaded parameters, 0 if none were loaded. ``state``: True if an optimizer's state was
+        loaded. A script that loads both is expected to skip the epochs before its checkpoint.
+        """
         self._loaded = (self._past.find(mark) if mark else None) or self._loaded
         self._has_state |= state
         if self._loaded is None or not self._has_state:
@@ -137,15 +139,16 @@ class Passes(Batches):
         if is_training:  # no checkpoint is saved between an epoch and its evaluation
             self._saving.at_border()
         if self._places.get(loader, (0, 0))[1] == 0:
-            # Restores the schedulers; for a half-read epoch, the loader does so after it has skipped batches.
+            # Restore the schedulers now. If the epoch is partly done, the loader does that after skipping batches.
             self.fetching()
         if is_over:
             return False, 0, False
         return True, self._skip(loader), self._in_steps == loader or (is_training and self._open_leases(loader))
 
     def _replays(self, loader: int, *, is_training: bool) -> bool:
-        """Returns True if the script only replays a finished pass now. If no finished pass is left, makes this worker
-        join the other workers."""
+        """Returns True if this loop repeats an epoch or evaluation that the run has already finished. Once none is left
+        to repeat, makes this worker join the other workers.
+        """
         catching_up = self._catching_up
         if catching_up.has_ghost:
             return True
@@ -160,7 +163,7 @@ class Passes(Batches):
                 return True
             catching_up.joined_in = loader
         elif catching_up.resumed is None:
-            self._membership.join(self.count)  # join now: without a batch, this worker waits for the others at the end
+            self._membership.join(self.count)  # join now; this worker gets no batch and waits at the epoch's end
         return False
 
     def _begin_part(self, loader: int, length: int | None, *, tell: bool) -> None:
@@ -250,8 +253,10 @@ class Passes(Batches):
         self.count_taken()
 
     def count_taken(self, begins: int | None = None) -> None:
-        """Checks loaders from which the script took one batch and left, as ``next(iter(loader))`` does. If the script
-        has then trained on the batch, this was an epoch. ``begins``: the loader that is read next."""
+        """Counts a ``next(iter(loader))`` as an epoch if the script has since trained on that batch.
+
+        ``begins``: the loader that is read next.
+        """
         for loader, (steps, marks, before) in list(self._taken.items()):
             is_used = self._progress.own_steps > steps or self._marks != marks
             if is_used:
@@ -267,8 +272,8 @@ class Passes(Batches):
     def tell_left(self) -> None:
         """Ends the epochs that the script left with ``break``. Called when the script next uses paceline.
 
-        An epoch cannot end at the ``break`` itself. An exception that ends the script looks the same to the loader, but
-        then a replacement process continues the epoch.
+        An epoch cannot end at the ``break`` itself, because the loader cannot tell a ``break`` from an exception. After
+        an exception, the epoch must stay open for the restarted worker.
         """
         while self._leaving and not self._ending.departed:
             loader, marks = self._leaving.pop(0)
@@ -288,7 +293,7 @@ class Passes(Batches):
             self._progress.passes += 1
             self._parking.trained_on.add(loader)
         elif loader not in self._parking.trained_on:
-            self._parking.empty.add(loader)  # a finished evaluation is only counted if it had no batch
+            self._parking.empty.add(loader)  # treats a replayed evaluation as a loop without batches
         return was
 
     def _finish(self, loader: int, marks: int) -> bool:

@@ -48,8 +48,10 @@ class PastPasses:
                 os.close(file)
 
     def find(self, mark: int) -> tuple[list[int], int] | None:
-        """Finds the epoch that ended with parameters of this hash; None if there is no such epoch. Returns the loaders
-        of all epochs up to this epoch, and how many bytes of ``run.sum`` results the run had then."""
+        """Finds the epoch that ended with parameters whose hash is ``mark``; None if there is no such epoch.
+
+        Returns the loader of each epoch up to that one, and the size in bytes of the stored ``run.sum`` results then.
+        """
         path = self._directory / NAME
         data = path.read_bytes() if path.exists() else b""
         rows = list(_ROW.iter_unpack(data[: len(data) // _ROW.size * _ROW.size]))

@@ -18,8 +18,8 @@ from paceline.memory.sum_area import Numbers
 from paceline.memory.system_calls import reserve
 
 NAME = "sums"
-# Header of a result: ID of the script's line, step, 1 if the line already had a result in this epoch, number of
-# integers, number of floats.
+# Header of one stored ``run.sum`` result: ID of the calling script line, step, 1 if that line already had a result in
+# this epoch, number of integers, number of floats.
 _HEADER = struct.Struct("=QQQII")
 _AHEAD_BYTES = 1 << 16  # disk space reserved ahead: enough for about a thousand results of a few numbers
 
@@ -31,7 +31,8 @@ class PastSums:
         self._file = os.open(directory / NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
         weakref.finalize(self, os.close, self._file)
         self._read = 0
-        self._left: defaultdict[int, list[list[Numbers]]] = defaultdict(list)  # script line -> results not yet returned
+        # ID of a script line -> its unread results.
+        self._left: defaultdict[int, list[list[Numbers]]] = defaultdict(list)
         self._reserved = 0
         self._reserve(self.size_bytes)
 

@@ -34,7 +34,7 @@ def number_of(key: int) -> int:
     return key & 0xFFFFFFFF
 
 
-_FINISHED = ALL >> 1  # a batch count that means: the whole shard was trained on before the run was resumed
+_FINISHED = ALL >> 1  # special batch count: the whole shard was trained on before the run was resumed
 
 
 def tell(
@@ -65,7 +65,7 @@ def tell(
             done = (steps_done(board.places, key_of(loader, now)),) * len(done)
         known = {
             "passes": now,
-            # Which batches were trained on before each time that the epoch was divided again among the workers.
+            # For each resharding of the epoch: the batches that had been trained on by then.
             "before": [msgspec.to_builtins(one) for one in before],
             "done": done,
             "cuts": part.sizes.cuts(loader, now, dealt.newest - dealt.first) if part.sizes and len({*done}) > 1 else (),
@@ -118,7 +118,7 @@ def dealt_alike(state: Mapping[str, Any], known: Mapping[str, Any], job: Job) ->
     """True if this job divides the epoch among workers in the same way as the run that saved the checkpoint."""
     is_cut_anew = _is_uncut(known) is job.pace.waits_for_all(job.workers)
     if is_cut_anew and job.data != "own" and state["assign"] == "round_robin" and len({*known["done"]}) > 1:
-        return False  # workers may have reached the epoch's last batches, which this job divides differently
+        return False  # some workers may be in the epoch's last batches, which the resumed job splits differently
     return (len(known["done"]), state["assign"]) == (job.workers, job.assign) and not known.get("cuts")
 
 

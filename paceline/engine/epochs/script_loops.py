@@ -26,7 +26,7 @@ from paceline.protocol.loop_calls import LoopCalls
 
 
 class Decided(Protocol):
-    """The run's decisions about a worker's loops. A remote worker sees them as of the last reply that it received."""
+    """The run's state that controls a worker's loops. A remote worker sees the values of its latest reply."""
 
     @property
     def over(self) -> bool:
@@ -42,7 +42,7 @@ class Decided(Protocol):
 
     @property
     def may_drop(self) -> bool:
-        """True if gradients may come too late to be applied. Their batches are then read again."""
+        """True if a slow worker's gradient may be dropped. The batch of a dropped gradient is read again."""
 
     def epoch(self, loader: int) -> int: ...
 
@@ -125,7 +125,7 @@ class ScriptLoops:
         is_real, self._skips[loader], self._is_leased[loader] = self._run.begin_loop(
             loader, length, is_training, version
         )
-        self._keep_version()  # a worker that has joined the run in this call has cleared a dummy batch's gradients
+        self._keep_version()  # if this worker has just joined the run, it has cleared a dummy batch's gradients
         self._in_training_mode[loader] = is_training
         if self._turns is not None and self._is_leased[loader]:
             self._turns.begin_pass()
@@ -204,8 +204,7 @@ class ScriptLoops:
     # --- outside of loops ---
 
     def stepping(self) -> None:
-        """Called before each optimizer step. Reports which batches the script has only read ahead, which the step does
-        not use."""
+        """Called before each optimizer step. Reports the batches that the script has prefetched for later steps."""
         call_late_handlers()  # runs deferred signal handlers, in case the script has no wrapped loader to do so
         self._stepped_in |= {self._last} & self._in_progress
         self.ahead.use()
@@ -220,7 +219,7 @@ class ScriptLoops:
         self._run.ended(self._version())
 
     def forget_gradients(self) -> None:
-        """Clears the gradients of a dummy batch, or of parameters that have been replaced since."""
+        """Clears gradients that must not be applied: those of a dummy batch, or of outdated parameters."""
         for exchange in self._exchanges:
             exchange.forget_gradients()
         self._keep_version()

@@ -30,7 +30,7 @@ class Settling:
         self._in_rounds = context.job.pace.meets_in_rounds
 
     def bury(self) -> list[int]:
-        """Excludes dead workers from further steps. Returns those that ``settle`` has still to clean up after."""
+        """Excludes dead workers from further steps. Returns the dead workers that ``settle`` has not handled yet."""
         board = self._board
         dead = [w for w in range(board.width) if board.settled[w] < board.deaths[w]]
         for worker in dead:
@@ -71,7 +71,7 @@ class Settling:
         """
         board = self._board
         for worker in given_up:
-            board.roll.hold_steps_for(worker)  # no step can end during the check, since it would need this worker
+            board.roll.hold_steps_for(worker)  # makes steps wait for this worker, so none ends during the check below
         lost = all(exchange.meeting.is_between_rounds() is True for exchange in self._exchanges) if given_up else False
         for worker in given_up if lost else ():
             self._lose(worker)
@@ -81,13 +81,13 @@ class Settling:
         return lost
 
     def settle_place(self, worker: int, place: tuple[int, int]) -> None:
-        """Counts ``worker``'s batches before ``place`` as trained on: (ID of the epoch, number of batches read)."""
+        """Counts the batches that ``worker`` has read as trained on. ``place``: (epoch ID, number of batches read)."""
         key, position = place
         if not key:
             return
         loader, places, leases = loader_of(key), self._board.places, self._leases.get(loader_of(key))
         if self._board.passes(loader)[worker] > number_of(key):
-            # The worker has finished this epoch since it sent the gradient. Keep its position in a newer epoch.
+            # The worker has finished this epoch since it sent the gradient. Do not overwrite a newer position.
             known = places[2 * worker]
             if leases is not None or (known and (loader_of(known) != loader or number_of(known) > number_of(key))):
                 return

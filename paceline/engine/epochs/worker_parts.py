@@ -1,4 +1,4 @@
-"""Creates the parts of a worker, such as its progress, that both optimizer steps and epochs use."""
+"""Creates the components of a worker that optimizer steps and epochs share, such as its progress counters."""
 
 from __future__ import annotations
 

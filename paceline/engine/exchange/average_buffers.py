@@ -32,8 +32,8 @@ def by_place(table: TensorTable, workers: int) -> tuple[tuple[int, int, int], ..
 class ModelBuffers(Sequence[tuple[str, torch.Tensor]]):
     """The buffers of ``model``, looked up by name at each access.
 
-    A script may assign a new tensor to a buffer (``self.mean = 0.9 * self.mean + ...``). With ``alike``, a new tensor
-    of another shape or dtype is ignored.
+    A script may assign a new tensor to a buffer (``self.mean = 0.9 * self.mean + ...``). If ``alike`` is True, such a
+    tensor is ignored when its shape or dtype differs from the original's.
     """
 
     def __init__(self, model: nn.Module, buffers: Sequence[tuple[str, torch.Tensor]], *, alike: bool = False) -> None:
@@ -111,7 +111,8 @@ class Buffers:
     def publish_buffers(self, number: int, weight: float, member: int | None = None) -> None:
         """Copies this worker's buffers to shared memory after epoch or step ``number``.
 
-        ``weight`` is their weight in the average. ``member`` is the index to store them under (default: own rank).
+        ``weight`` says how much they count in the average. ``member`` is the rank to store them under (default: this
+        one).
         """
         place = self._place(number, self._rank if member is None else member)
         with torch.no_grad():
@@ -126,7 +127,7 @@ class Buffers:
         return all(same_bits(view, tensor.cpu()) for view, (_, tensor) in zip(views, self._named, strict=True))
 
     def forget(self) -> None:
-        """Excludes from the average the buffers that an earlier process with this worker's rank has stored."""
+        """Discards the buffers that an earlier process with this rank has stored, so that they are not averaged."""
         for number in range(_COPIES):
             self._weights[self._place(number, self._rank)] = 0.0
 

@@ -13,10 +13,10 @@ import torch
 
 
 class ClippingFactor:
-    """Remembers the factor by which the script has clipped its gradients since they were sent to compute their norm.
+    """Remembers how the script has clipped its gradients after they were sent to compute their norm.
 
-    The callback ``is_scaled_by(factor)`` must return True if each gradient equals the sent one times ``factor``. It
-    gets None if the script has not clipped.
+    The callback ``is_scaled_by(factor)`` must return True if each gradient equals the sent one times ``factor``.
+    ``factor`` is None if the script has not clipped.
     """
 
     def __init__(self, is_scaled_by: Callable[[torch.Tensor | None], bool]) -> None:

@@ -34,15 +34,16 @@ class DeviceGradients:
         self._parameters, self._optimizer, self._replica, self._memory = parameters, optimizer, replica, memory
         self._rank = rank
         self.early = DuringBackward(parameters)
-        # Masks with a byte per parameter: 1 if any worker has a gradient for it; 1 if any includes it in the norm.
+        # Two masks with a byte per parameter. ``_given``: 1 if any worker has a gradient for the parameter.
+        # ``_chosen``: 1 if any worker includes it in the gradient norm.
         self._given = self._chosen = b""
         self._is_alone = False  # True if no other worker is in this step: the average is this worker's gradient
         self._is_measured = False  # True if the gradients were averaged to compute their norm, before the step
         self.clipping = ClippingFactor(self._is_scaled_by)
         # Each gradient and its ``_version`` when the norm was last computed.
         self._marks: list[data_access.GradientMark | None] = []
-        # Taken after each step, to detect parameter changes by the script: (each parameter's ``_version``, number of
-        # ``.data`` accesses, each parameter's norm).
+        # Snapshot after the last step, to detect whether the script modifies parameters: (each parameter's
+        # ``_version``, number of ``.data`` accesses, each parameter's norm).
         self._after_step: tuple[list[int], int, list[float]] = [], 0, []
         self.loads = 0  # how many loaded checkpoints this worker's optimizer state includes
         # Parameter index -> new values, if a script has modified the parameter between two steps.
@@ -97,9 +98,9 @@ class DeviceGradients:
             edits.publish(number)
 
     def _edited(self, number: int, members: Sequence[int]) -> dict[int, torch.Tensor]:
-        """Returns tensors, by parameter index, whose all-reduce broadcasts the parameters that a script has modified.
+        """Returns the tensors to all-reduce, by parameter index, to broadcast parameters that a script has modified.
 
-        The first of ``members`` with modifications contributes its new values; all other workers contribute zeros.
+        The first worker in ``members`` that has modified any contributes its new values; the others contribute zeros.
         """
         slots = self._memory.slots
         first = next((worker for worker in members if slots[worker].has_edits(number)), None)
@@ -125,7 +126,7 @@ class DeviceGradients:
         self._given = _union([slot.mask for slot in slots if slot.weight(round_) >= 0])
 
     def average(self, round_: int, members: tuple[int, ...], share: float | None, add_up: Callable[[Any], Any]) -> None:
-        """All-reduces the gradients. ``share`` is this worker's weight; None if backward has already averaged them."""
+        """All-reduces the gradients, each multiplied by ``share``, which is None if backward has averaged them."""
         self._is_alone, self._is_measured, self._edits = len(members) == 1, False, {}
         if self._is_alone:
             return
@@ -159,7 +160,7 @@ class DeviceGradients:
             if counted and not self._is_alone:
                 self._show_average(counted[0].factor(round_))
         self._is_measured, self._edits = False, {}
-        if self.loads < self._memory.loads[0]:  # another worker's script has loaded a state, and this one has not
+        if self.loads < self._memory.loads[0]:  # only another worker's script has loaded the newest checkpoint
             self._take_state()
         if counted:
             self.own_step()

@@ -44,7 +44,7 @@ class Buckets:
                 self.views[index] = part.as_strided(parameters[index].shape, dense_stride(parameters[index]))
 
     def fill(self, bucket: int, share: float) -> None:
-        """Copies gradients into the bucket, multiplied by ``share``, this worker's weight in the average.
+        """Copies gradients into the bucket, multiplied by ``share``, this worker's fraction of the global batch.
 
         A parameter without a gradient gets zeros. If ``share`` is 0, the whole bucket gets zeros.
         """

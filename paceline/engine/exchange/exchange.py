@@ -59,7 +59,7 @@ class Exchange(ScriptOptimizer):
         self._context, self._pace, self._share, self.lock = context, pace, share, context.lock
         self.way = way
         self.was_finite = True  # False if the last gradient had NaN or infinite values
-        # (steps, loaded checkpoints) that the shared parameters included when this worker last copied them.
+        # Version of the shared parameters when this worker last copied them: (steps taken, checkpoints loaded).
         self._pulled: tuple[int, int] | None = None
         self._stepped_to = 0  # version of the shared parameters after this worker's last step
         # True if ``refresh`` has copied parameters that another worker's script modified between steps.
@@ -174,7 +174,7 @@ class Exchange(ScriptOptimizer):
                     self.stepped_by.state[parameter] = dict(state)
 
     def numbers(self) -> dict[str, int]:
-        """Returns the step and load counters to save in a checkpoint; a resume may use another number of workers."""
+        """Returns the counts of steps and of checkpoint loads, in a form that suits any number of workers on resume."""
         return {
             "number": self.number // self._steps_per_round,
             "loads": self.memory.loads[0],
@@ -184,11 +184,11 @@ class Exchange(ScriptOptimizer):
 
     @property
     def _steps_per_round(self) -> int:
-        """Optimizer steps that one gradient from every worker causes: 1 if they are averaged, else one per worker."""
+        """Number of optimizer steps when each worker sends one gradient: 1 if averaged, else the worker count."""
         return self._context.job.workers if self._pace.applies_on_arrival else 1
 
     def go_on_from(self, numbers: dict[str, int]) -> None:
-        """Restores the step and load counters from a checkpoint. Worker 0 calls it before any gradient is sent."""
+        """Restores the counts of steps and of checkpoint loads on resume. Worker 0 calls it before the first step."""
         with self._context.lock:
             self.memory.loads[0] = numbers["loads"]
             for worker in range(len(self.memory.clocks)):
@@ -198,8 +198,11 @@ class Exchange(ScriptOptimizer):
                 self.in_rounds.were_whole()
 
     def save(self, entry: Entry | None, copy: Callable[[], None]) -> None:
-        """Calls ``copy``, which copies the parameters for a checkpoint, while no process updates them. ``entry``: the
-        checkpoint's entry in the log of updates. None for synchronous steps, which wait for this worker's gradient."""
+        """Calls ``copy``, which copies the parameters for a checkpoint, while no process updates them.
+
+        ``entry`` is the checkpoint's entry in the log of asynchronous updates. It is None with synchronous steps, where
+        no update can happen until this worker sends its gradient.
+        """
 
         def of_all() -> None:
             with self._context.lock:
@@ -280,12 +283,13 @@ class Exchange(ScriptOptimizer):
         if self.in_rounds is None or self._pulled is None:
             self.replica.write_edits(self._slot.edits, number)
             return
-        # Copy first, or a checkpoint that another worker has loaded would look like changes by this script.
+        # Fetch the newest parameters first. Otherwise a checkpoint that another worker has loaded would look like
+        # changes by this script.
         self._pull()
         if self.replica.write_edits(self._slot.edits, number):
             with self.lock:
                 is_newest = self._newest == self._pulled
-            # The differences may come from a checkpoint that another worker loaded meanwhile: withdraw them.
+            # If another worker has just loaded a checkpoint, the script may have changed nothing: discard the changes.
             if not is_newest:
                 self._slot.edits.publish(0)
 
@@ -340,7 +344,7 @@ class Exchange(ScriptOptimizer):
             self._context.channel.send(messages.Alarm(text))
 
     def refresh(self, others: Iterable[int] = ()) -> None:
-        """Copies the newest parameters to the script's. Do not call it while results of local steps are not sent.
+        """Copies the newest parameters to the script's. Do not call it while local steps have unsent results.
 
         ``others``: workers that have finished the same epoch. If this worker missed the epoch's last step, also copies
         the parameter changes that the other workers' scripts made after that step.
@@ -397,5 +401,5 @@ class Exchange(ScriptOptimizer):
         rounds = self.in_rounds
         assert rounds is not None, "there is a norm of all only where all meet"
         if not self.pushing.measure():
-            weight = VOID  # not finite: this gradient is not applied, so the norm leaves it out
+            weight = VOID  # the gradient has NaN or infinite values, so the norm leaves it out
         return rounds.reduce_norm(chosen, order, weight)

@@ -88,7 +88,7 @@ class GroupExchange(Exchange):
     def push_and_pull(self, push: Push) -> Round:
         """All-reduces the gradients and steps the optimizer. Afterwards ``.grad`` holds the averaged gradient."""
         self.replica.check_unchanged()
-        self.device.write_edits(self.rounds.next_push)  # do this before ``is_finite``, which blocks on the GPU
+        self.device.write_edits(self.rounds.next_push)  # call this before ``is_finite``, which waits for the GPU
         factor = self.device.take_factor()
         if factor is None:  # with a clipping factor, ``reduce_norm`` has already checked for NaN and infinity
             self._is_finite = self.device.is_finite()
@@ -132,7 +132,7 @@ class GroupExchange(Exchange):
         """Does nothing: with process groups, a worker copies the newest parameters when it joins the run."""
 
     def show_shared_state(self) -> None:
-        """Records that the user's optimizer already has the newest loaded state."""
+        """Records that the user's optimizer already has the state from the last loaded checkpoint."""
         self.device.loads = self.loads.count
 
     def save(self, entry: Entry | None, copy: Callable[[], None]) -> None:

@@ -14,7 +14,7 @@ class Device(Protocol):
         """The object that starts all-reduces during backward."""
 
     def read_masks(self, round_: int, members: tuple[int, ...]) -> None:
-        """Reads which parameters have a gradient on any of ``members``, before these workers overwrite their masks."""
+        """Reads which parameters have a gradient on any worker in ``members``, before the next step overwrites this."""
 
     def average(self, round_: int, members: tuple[int, ...], share: float | None, add_up: Callable[[Any], Any]) -> None:
         """Averages the gradients over the workers ``members``, into buffers apart from the script's ``.grad``.
@@ -24,7 +24,7 @@ class Device(Protocol):
         """
 
     def expect(self, share: float, start: Callable[[Any], None]) -> None:
-        """Makes the next backward pass call ``start`` on each full bucket of gradients, multiplied by ``share``."""
+        """Makes the next backward pass multiply gradients by ``share`` and call ``start`` on each full bucket."""
 
     def drop(self) -> None:
         """Discards the buffers of the averaged gradient, since unfinished all-reduces may still write to them."""

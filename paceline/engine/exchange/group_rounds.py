@@ -49,11 +49,13 @@ class GroupRounds(Rounds):
         # (step, ranks) for which the gradients were last averaged to compute their norm.
         self._averaged: tuple[int, tuple[int, ...]] | None = None
         self._failures = 0  # the run's count of failed all-reduces when this worker's process groups were created
-        # Process group and worker weights of the all-reduce that backward has started or may start.
+        # For the all-reduce that backward has started or may start: its process group, and how much each worker's
+        # gradient counts.
         self._expected: Expected | None = None
-        # (process group and worker weights expected in the next step, this worker's weight in the average).
+        # Prediction for the next step: (its process group and how much each worker's gradient counts, this worker's
+        # fraction of the global batch).
         self._next: tuple[Expected, float] | None = None
-        # Process group name -> {rank: number of earlier deaths at this rank}, which identifies the member processes.
+        # Process group name -> {rank: how often that rank had died when the group was created}.
         self._processes: dict[str, dict[int, int]] = {}
 
     # --- one synchronous step ---
@@ -80,9 +82,9 @@ class GroupRounds(Rounds):
     def _needs_average(self, number: int, contributors: tuple[int, ...]) -> bool:
         """True if step ``number`` needs an all-reduce of the gradients. All its workers get the same answer.
 
-        None is needed if all gradients are dropped, or if they were averaged for a norm and then clipped by the same
-        factor on all workers. The workers still wait for each other then. Otherwise the fastest could wake idle
-        workers, and a slower one that has not yet seen who is in this step would wait for those, too.
+        No all-reduce is needed if all gradients are dropped, or if they were averaged for a norm and then clipped by
+        the same factor on all workers. Even then the workers wait for each other. Otherwise the fastest could wake idle
+        workers, and a slower worker might count those as part of this step and wait for them.
         """
         slots = [self._memory.slots[worker] for worker in contributors]
         if any(slot.has_edits(number) for slot in slots):
@@ -206,7 +208,7 @@ class GroupRounds(Rounds):
         self._averaged = self._expected = None
 
     def _tell_early(self, round_: int) -> None:
-        """Tells the other workers whether this worker's all-reduces from backward are complete and still valid.
+        """Tells the other workers whether backward has started all all-reduces here, with the final gradients.
 
         Call it before this worker announces its gradient for a norm or a step.
         """
@@ -256,7 +258,7 @@ class GroupRounds(Rounds):
         memory.asked[worker] = min(memory.asked[worker], number * NORMS - 1)
 
     def _is_over(self, number: int) -> bool | Abandoned | Waiting:
-        """Returns True as soon as one worker knows that the gradients of round ``number`` are averaged."""
+        """Returns True as soon as any worker has recorded that the gradients of step ``number`` are averaged."""
         return True if self.number >= number else super()._is_over(number)
 
     def _complete(self, number: int, contributors: tuple[int, ...]) -> None:
@@ -292,7 +294,7 @@ class GroupRounds(Rounds):
         return self._memory.held[self._rank] - 1
 
     def _has(self, version: int) -> None:
-        """Announces that this process has this version of the parameters."""
+        """Tells the other workers which version of the parameters this process holds."""
         self._memory.held[self._rank] = version + 1
         self._board.ring(self._rank)
 

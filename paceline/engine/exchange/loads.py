@@ -14,16 +14,16 @@ if TYPE_CHECKING:
 
 
 class Loads:
-    """Shares what this worker's script loads into one optimizer and its model.
+    """Sends to all workers the parameters and optimizer state that this worker's script loads from a checkpoint.
 
-    ``with_step``: sends loaded parameters with the next gradient. Does not write them to shared memory before that
-    step, since slower workers may still copy the last step's parameters from this memory.
+    If ``with_step`` is True, loaded parameters are sent with the next gradient. They are not written to shared memory
+    earlier, since slower workers may still be copying the last step's parameters from there.
     """
 
     def __init__(self, exchange: Exchange, *, with_step: bool) -> None:
         self._exchange, self.with_step = exchange, with_step
         self.count = 0  # how often the script has loaded parameters or optimizer state
-        self._waiting = 0  # sequence number of the load whose parameters are not shared yet; 0 if there is none
+        self._waiting = 0  # value of ``count`` at the load whose parameters are not shared yet; 0 if there is none
 
     def _is_shared(self, *, state: bool) -> bool:
         """Returns False for optimizer state at ``--pace local``, where each worker has its own optimizer."""

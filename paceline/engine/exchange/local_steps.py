@@ -13,14 +13,14 @@ from paceline.engine.exchange.meeting import GO_ON, Push
 from paceline.engine.exchange.replica import Replica
 from paceline.paces import Pace
 
-_LOOKS = 100  # only this many first local steps check whether the script modifies parameters between steps
+_LOOKS = 100  # number of initial local steps in which the script is checked for modifying parameters
 
 
 class Inner:
-    """Takes local optimizer steps, and writes their result for the other workers once in ``every`` steps.
+    """Takes local optimizer steps, and writes their result for the other workers after each ``every`` steps.
 
-    With ``sums``, the result is the sum of the gradients; otherwise it is the shared parameters minus the worker's own.
-    The interval grows to ``every * 2**doublings`` when the attribute ``doublings`` is raised.
+    If ``sums`` is True, the result is the sum of the gradients; otherwise it is the shared parameters minus the
+    worker's own. Each increment of the attribute ``doublings`` doubles the interval.
     """
 
     def __init__(self, replica: Replica, every: int, *, sums: bool) -> None:

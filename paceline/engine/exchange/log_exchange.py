@@ -261,7 +261,7 @@ class Arrivals(Meeting):
         return by_worker and self._memory.since[entry.by] > entry.number
 
     def _adopt(self, part: int) -> None:
-        """Applies the next log entry to a part of the parameters for a dead worker, under the run's lock."""
+        """Applies a dead worker's pending log entry to shard ``part`` of the parameters. Takes the run's lock."""
         with self._lock:
             number = self._memory.applied[part] + 1
             if number > self._log.appended:

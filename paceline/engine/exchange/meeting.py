@@ -14,11 +14,11 @@ GO_ON, SAVE, STOP = range(3)
 
 @dataclass(frozen=True, slots=True)
 class Push:
-    """What a worker sends with its gradient.
+    """Metadata that a worker sends with its gradient.
 
     ``weight``: the number of samples; negative if the gradient must not be applied. ``loss``: (sum of loss x samples,
     samples) that were not sent before. ``then``: what to do after the step: GO_ON, SAVE (a checkpoint) or STOP (after a
-    checkpoint). ``steps``: number of local steps. ``place``: position in the data. ``factor``: of gradient clipping.
+    checkpoint). ``steps``: number of local steps. ``place``: position in the data. ``factor``: the clipping factor.
     """
 
     weight: float

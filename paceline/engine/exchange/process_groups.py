@@ -188,7 +188,7 @@ class ProcessGroups:
                     _check(has_failed)
                     continue
             del group.works[0]
-        # NCCL groups keep their rendezvous files: with TORCH_NCCL_DUMP_ON_TIMEOUT set, closing them would hang.
+        # Keep NCCL's rendezvous files: without them, closing a group hangs if TORCH_NCCL_DUMP_ON_TIMEOUT is set.
         if self._backend != "nccl":
             self._remove_files(list(self._files))
 

@@ -1,7 +1,8 @@
-"""Reads which workers' gradients the last optimizer steps have used, and their weights (``protocol/applied_steps.py``).
+"""Reads which workers' gradients the recent steps have averaged, and how much each counted.
 
-The servers that hold embedding rows need this to apply the same steps. A worker overwrites its gradient's weight only
-after all these servers have applied that step. So a weight that is read too late belongs to a step that they skip.
+The servers that hold embedding rows need this to apply the same steps (``protocol/applied_steps.py``). A worker
+overwrites this record only after all these servers have applied the step. So a record that is read too late does no
+harm: the servers skip that step.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ from paceline.protocol.log import RING, STEP, Entry
 
 
 def recent_steps(exchange: Exchange, since: int, saved: Entry | None = None) -> RecentSteps:
-    """Returns the optimizer steps after step ``since`` that a server of embedding rows may not have applied yet.
+    """Returns the optimizer steps after step ``since`` that an embedding server may not have applied yet.
 
-    They end at the last step in this worker's parameters or, if given, at the checkpoint's log entry ``saved``. Do not
-    hold the run's lock during the call.
+    The list ends with the last step that this worker's parameters include or, if ``saved`` is given, at that
+    checkpoint's log entry. Do not hold the run's lock during the call.
     """
     number = exchange.meeting.version if saved is None else saved.version
     if number <= since:

@@ -100,7 +100,7 @@ class Replica:
         self._uses = 0  # number of ``.data`` accesses by the script when the parameters were last copied
         self._places: list[tuple[nn.Parameter, int]] = []
         self._settings: optimizers.Settings | None = None
-        # Number of parameter groups at run.wrap; later ones are not included.
+        # Number of the optimizer's ``param_groups`` at ``run.wrap``; hyper-parameters of later groups are not shared.
         self._groups = len(optimizer.param_groups)
         # In the proxy of a remote worker: the parameter values that its script has loaded. They are kept apart from
         # ``parameters``, which are views of shared memory and may hold newer values from other workers.
@@ -237,7 +237,7 @@ class Replica:
     def _is_edited(self, index: int) -> bool:
         parameter, home = self.parameters[index], self._home[index]
         may_be = parameter._version != self._copied[index]
-        if parameter.device.type == "cpu":  # the script may still write through a tensor that it once got as ``data``
+        if parameter.device.type == "cpu":  # the script may write through a ``.data`` tensor that it got earlier
             return (may_be or data_access.uses() > 0) and not same_bits(parameter, home)
         return (may_be or data_access.uses() > self._uses) and not torch.equal(parameter.detach().cpu(), home)
 
@@ -426,9 +426,9 @@ class Replica:
 
 
 def _kept(value: object) -> object:
-    """Returns a value of optimizer state that survives when the shared state is overwritten.
+    """Returns ``value``, an item of optimizer state, in a form that stays intact if shared memory is overwritten.
 
-    Clones a CPU tensor, which may be a view of that state. Does not clone GPU tensors, which could exhaust GPU memory.
+    Clones a CPU tensor, which may be a view of shared memory. Does not clone GPU tensors, which could exhaust the GPU.
     """
     if not isinstance(value, torch.Tensor):
         return value

@@ -36,7 +36,7 @@ class MirrorFeed(Protocol):
 class Rounds(Meeting):
     """Runs one worker's side of an optimizer's synchronous steps. ``stepper`` updates this worker's shard."""
 
-    # Whether this worker, while it waits in this optimizer's step, may rejoin another optimizer at a later step.
+    # True if a newly joined worker may skip another optimizer's step to avoid a deadlock (see ``_wait``).
     _joins_others = True
 
     def __init__(
@@ -122,9 +122,9 @@ class Rounds(Meeting):
             answer.join()
 
     def _missed(self, answer: T | Waiting) -> T | Waiting | Rounds:
-        """Returns ``answer``, or the other optimizer whose current step this newly joined worker must skip.
+        """Returns another optimizer if this newly joined worker must skip its current step; otherwise ``answer``.
 
-        That happens if this worker is waiting here while an older worker waits for it in that optimizer's step.
+        The step must be skipped if this worker is waiting here while an older worker waits for it in that step.
         """
         if isinstance(answer, Waiting) and self._memory.since[self._rank] and self._joins_others:
             for other in self._others:
@@ -353,7 +353,7 @@ class Rounds(Meeting):
         return sum(pair[0] for pair in pairs), sum(pair[1] for pair in pairs)
 
     def count_steps(self, number: int, contributors: tuple[int, ...], before: int) -> int:
-        """Returns ``before`` plus the most local steps that any worker took for synchronization ``number``."""
+        """Returns ``before`` plus the largest number of local steps that a worker took for averaging ``number``."""
         steps = before + max(self._memory.slots[worker].steps(number) for worker in contributors)
         self._memory.clocks[self._rank] = steps
         return steps

@@ -38,11 +38,11 @@ class Served:
     # For a server on another host, a proxy overrides these methods: hosts/servers/remote_server_proxy.py.
 
     def last_step(self, member: int) -> int:
-        """Returns the last step that server ``member`` has completed. For a remote server: the last one requested."""
+        """Returns the last step that server ``member`` has completed or, if it is remote, was asked to take."""
         return self.memory.stepped[member]
 
     def applied(self, part: int) -> int:
-        """Returns the last log entry that is applied to ``part``. For a remote server: the last one requested."""
+        """Returns the number of the last log entry applied to shard ``part``, or sent to its remote server."""
         return self.memory.applied[part]
 
     def owes_first(self) -> bool:
@@ -184,7 +184,7 @@ def _next_round(board: Board, one: Served, rank: int) -> _Round | Waiting | None
 def _next_entry(one: Served, member: int) -> _Turn | Waiting | None:
     log, waiting = one.memory.log, None
     seen = log.seen
-    # Read the set of servers after the log's length, so that it is valid for all entries up to ``seen``.
+    # Read the log's length first: the set of servers read afterwards then covers all entries up to ``seen``.
     since, crew = log.crew
     for part in range(one.spec.parts):
         first = one.applied(part) + 1

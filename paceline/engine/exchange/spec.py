@@ -82,7 +82,7 @@ def describe(
         state=items,
         workers=job.places,
         servers=job.server_places,
-        # Number of shards that the parameters' blocks are laid out for; it affects the rounding of a norm.
+        # Number of shards for which the parameters' memory layout is planned; it affects the rounding of a norm.
         shares=batches or job.server_places or job.workers,
         hosts=job.server_hosts if pace is job.pace else 1,
         stamps=job.engine != "local" and (job.server_places > 0 or not pace.averages_gradients),

@@ -49,7 +49,7 @@ class Stepper:
 
     def _average(self, shard: Shard, number: int, contributors: tuple[int, ...]) -> Sequence[GradientSlot]:
         """Averages the workers' gradients of step ``number`` for this shard. Returns the buffers that were used."""
-        if self._memory.batch_slots:  # --batches-per-step: all workers clipped alike, so any one's factor will do
+        if self._memory.batch_slots:  # --batches-per-step: all workers have the same clipping factor
             return self._average_batches(shard, number, self._memory.slots[contributors[0]].factor(number))
         slots, weights = self._counted(number, contributors)
         if slots:
@@ -114,7 +114,7 @@ class Applier:
 
     def __init__(self, spec: Spec, shards: Shards, memory: ExchangeMemory) -> None:
         self._shards, self._memory, self._spec = shards, memory, spec
-        # Shard -> number of the last checkpoint-load entry in the log after which it reread its optimizer state.
+        # Shard -> log position of the last checkpoint load for which the shard has reread its optimizer state.
         self._loaded: dict[Shard, int] = {}
 
     def apply(self, part: int, entry: Entry) -> None:
@@ -132,7 +132,7 @@ class Applier:
         edited = (slot.edits for slot, w in zip(slots, entry.members, strict=True) if slot.has_edits(memory.pushed[w]))
         edits = next(edited, None)
         if edits is not None and not entry.staleness and undo.begin_update(entry.number) == 0:
-            # Apply parameters that the script has modified between steps; stale changes are skipped.
+            # Apply the script's own changes to the parameters, unless they were made to outdated values.
             shard.set_parameters(edits.mask, edits.values)
         weights = [memory.slots[worker].weight(memory.pushed[worker]) for worker in entry.members]
         slots, weights = self._shards.weighted(slots, weights)
@@ -140,7 +140,7 @@ class Applier:
             return
         loaded = memory.log.loaded
         if self._loaded.get(shard, 0) < loaded:
-            # At most this entry's number, so that a load later in the log makes the shard reread its state.
+            # Capped at this entry's number, so that a checkpoint load later in the log still causes a reread.
             self._loaded[shard] = min(loaded, entry.number)
             shard.forget()
         shard.resume()

@@ -17,7 +17,7 @@ from typing import Any
 
 from paceline.engine.process.activity import activity
 
-# Seconds between two readings of the energy counters, which wrap around: 262 kJ last 20 minutes at 200 W.
+# Seconds between two readings of the energy counters. At 200 W, a 262 kJ counter wraps around in about 20 minutes.
 _LOOK_S = 60.0
 _READABLE = "sudo chmod a+r /sys/class/powercap/intel-rapl:*/energy_uj"
 
@@ -39,7 +39,7 @@ class _JouleCounter:
 
 
 class UsedEnergy:
-    """Measures, from its creation on, the machine's energy use and the CPU time of this process and its descendants."""
+    """Measures the machine's energy use, and the CPU time of this process tree, since this object was created."""
 
     def __init__(self) -> None:
         self.meter, self._before_s = EnergyMeter(), self._cpu_s()
@@ -65,8 +65,9 @@ def _for_1000(value: float | None, samples: int) -> float | None:
 
 
 class EnergyMeter:
-    """Measures the machine's energy use from its creation on, including that of other programs. ``source``: a text that
-    says what is measured, such as "2 processors", or why nothing can be measured.
+    """Measures the machine's energy use, including that of other programs, since this object was created.
+
+    ``source``: a text that says what is measured, such as "2 processors", or why nothing can be measured.
     """
 
     def __init__(self, sys: Path = Path("/sys"), proc: Path = Path("/proc")) -> None:

@@ -155,7 +155,7 @@ def _end_fork(error: BaseException | None) -> NoReturn:
         elif code is not None and not isinstance(code, int):
             sys.stderr.write(f"{code}\n")
         own = {child for child in multiprocessing.process._children if child._parent_pid == os.getpid()}  # type: ignore[attr-defined]
-        # Otherwise the exit handlers would also end the worker's child processes.
+        # Keep only this fork's own children, or its exit handlers would end the worker's child processes.
         multiprocessing.process._children = own  # type: ignore[attr-defined]
         end_of_program()
         sys.stdout.flush()

@@ -56,7 +56,7 @@ def save_after(error: BaseException, seat: LocalSeat) -> None:
 
     codes = {frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)}
     is_in_step = Worker.exchange.__code__ in codes
-    # At ``local:H``, the shared parameters lack the worker's steps since the last average.
+    # With local SGD (``local:H``), the shared parameters lack this worker's steps since the last averaging.
     is_complete = bool(seat.exchanges) and not seat.job.pace.averages_parameters
     if is_in_step or not is_complete or not seat.has_joined or seat.over or not seat.saving.is_worthwhile:
         return

@@ -233,7 +233,7 @@ class Launcher:
 
     def _exited(self, end: messages.Exited) -> None:
         role, rank = end.role, end.rank
-        # A new worker also has the status LEFT until it joins the run. That does not mean that it has finished.
+        # Status LEFT normally means that a worker is done, but a new worker also has it until it joins the run.
         has_left = role == "worker" and self._board.gone[rank] == LEFT and rank not in self._coordinator.coming
         self._processes.ended(role, rank)
         if role == "worker":
@@ -274,9 +274,7 @@ class Launcher:
         return answer
 
     def _machine_changed(self, change: messages.MachineChanged) -> messages.Scaled:
-        """Adds a machine's worker when the machine is back. When a machine is lost, drops its worker without
-        waiting.
-        """
+        """Adds a remote machine's worker when the machine reconnects, or drops it at once when the machine is lost."""
         rank, whose = change.rank, ("worker", change.rank)
         if self._coordinator.has(rank) == change.is_back:
             return messages.Scaled()
@@ -351,7 +349,7 @@ class Launcher:
                     self._processes.send_all(("server",), _FINISHED)
                     board.wake_all()
                     for role, rank in self._processes.alive:
-                        if role == "party":  # another data owner's process, which would never exit
+                        if role == "party":  # a process of another data owner would not exit by itself
                             self._processes.kill(role, rank)
 
     def _allocate(self, effect: effects.Allocate) -> None:

@@ -25,7 +25,7 @@ from paceline.errors import HostError
 from paceline.memory.machine_limits import usable_cores
 
 _FLUSH_RECORDS = 256
-_NAME_BYTES = 200  # most bytes of the script's name in the run folder's name, which is limited to 255
+_NAME_BYTES = 200  # limit on the script's name within the run folder's name (file names have at most 255 bytes)
 
 
 class Recorder:

@@ -122,7 +122,7 @@ def run_local(
         opened.callback(channel.close)
         opened.enter_context(paused_together(zygote.pid))
         with begins_in(directory):
-            # Runs while the child process imports torch.
+            # Set up the run's files now, while the process that forks workers is still importing torch.
             reports = UserReports(job, setup, directory, argv, records, documents)
         descriptors = (board,) if payload is None else (board, payload)
         launcher = Launcher(setup, reports, zygote, channel, descriptors, interrupts)

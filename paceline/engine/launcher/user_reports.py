@@ -31,7 +31,7 @@ from paceline.protocol.gradient_trend import danger
 Failure: TypeAlias = tuple[str, int, messages.Failed]  # role and rank of the process that failed, and its error
 RecordQueue: TypeAlias = "SimpleQueue[events.Record | None]"  # records to print; None marks the end of the run
 _MOST_NORMS = 200  # number of recent gradient norm measurements that a new one is compared with
-_MOST_WAITING = 1000  # while more records than this wait to be printed, worker 0's output is held back
+_MOST_WAITING = 1000  # worker 0's output is held back while the print queue has more records than this
 
 
 class UserReports(Recorder):

@@ -20,7 +20,7 @@ from paceline.protocol.rounds import LEFT
 
 STOPPED_S = 1.0
 NOTED_S = 30.0  # how long a process may be idle, while others wait for it, before the user is warned
-_LOOK_S = 10.0  # the longest time between two checks of a process's CPU time and I/O
+_LOOK_S = 10.0  # most seconds between two checks of a process's CPU time and I/O
 _MEDIANS, _LONGEST = 20.0, 2.0
 _STOP_S = 10.0
 _ALL_WAIT_S, _ANSWER_S = 3.0, 1.0
@@ -110,8 +110,10 @@ class IdleWatch:
         return awaits == AWAITS_ITS_STAGES or (not awaits and self._board.is_awaited(member))
 
     def _overdue_s(self) -> float:
-        """Returns after how many seconds with the same batch a worker counts as stuck. The limit is above the longest
-        step so far, as slow steps, for example with a compilation, may come again."""
+        """Returns how many seconds a worker may spend on one batch before it counts as stuck.
+
+        The limit exceeds the longest step so far, because slow steps, such as those that compile, may recur.
+        """
         usual_s = median(self._recent_s) if self._recent_s else 0.0
         return max(self._hang_s, _MEDIANS * usual_s, _LONGEST * max(self._board.longest_ns) / 1e9)
 
@@ -164,7 +166,7 @@ class DeadlockCheck:
 
     def __init__(self, board: Board, lock: Lock) -> None:
         self._board, self._lock = board, lock
-        # Since when all workers have been waiting, and when they were last asked to confirm that.
+        # The time at which all workers began to wait, and the time at which the launcher last asked them to confirm it.
         self._since_s, self._asked_s = math.inf, -math.inf
         self._places: dict[int, str] = {}  # worker -> the script line at which it waits
 

@@ -74,7 +74,7 @@ def _import_everything() -> dict[str, str]:
     lazy_dynamo.put_off()
     importlib.import_module("paceline.run.roles")  # imported here once, not by each worker
 
-    # An optimizer's first step imports more modules of torch. A step here saves every forked process these imports.
+    # An optimizer's first step imports more torch modules. Take one step here, so that forked processes inherit them.
     torch.set_num_threads(1)
     parameter = torch.zeros(1)
     parameter.grad = torch.zeros(1)

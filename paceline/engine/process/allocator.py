@@ -1,8 +1,8 @@
-"""Makes workers' allocator keep the memory that a training step frees, since the next step needs it again.
+"""Makes glibc's malloc keep the memory that a training step frees, since the next step needs it again.
 
-By default glibc returns large blocks to the kernel at once, and every step faults its activations and gradients in
-again, page by page. That took 20 % of a step's time for an MLP of 0.7 million parameters, and 40 % for gradients of 64
-MB. Workers inherit the settings. Workers started by torchrun or Ray call ``keep``, which cannot turn on huge pages.
+By default glibc returns large blocks to the kernel at once, so each step has page faults for all its activations and
+gradients. That took 20 % of a step's time for an MLP of 0.7 million parameters, and 40 % for gradients of 64 MB.
+Workers inherit the settings. Workers started by torchrun or Ray call ``keep``, which cannot turn on huge pages.
 """
 
 from __future__ import annotations

@@ -57,9 +57,10 @@ class Context:
         return f"{self.role} {list(self.job.parties)[self.rank] if self.role == 'party' else self.rank}"
 
     def ring(self) -> None:
-        """Wakes the processes that wait for this worker or for any worker to change shared state. Workers that the
-        change has released take part in steps again (``memory/roll.py``). Call this after the change, and before the
-        next step.
+        """Wakes the processes that wait for this worker, or for any worker, to change shared state.
+
+        Workers whose wait the change has ended take part in steps again (``memory/roll.py``). Call this after the
+        change, and before the next step.
         """
         self.board.ring(self.rank)
         with self.lock:

@@ -42,8 +42,8 @@ def chosen_devices() -> list[torch.device]:
 
 
 def is_on_devices(devices: Iterable[torch.device]) -> bool:
-    """True if ``--layout`` splits a model with parameters on these devices across devices within the worker's process.
-    False if it splits the model across several processes.
+    """True if ``--layout`` splits the model across devices within one worker process, False if across several
+    processes. ``devices``: the devices of the model's parameters.
     """
     return any(device.type != "cpu" for device in devices) or bool(chosen_devices())
 

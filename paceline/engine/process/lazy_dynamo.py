@@ -1,8 +1,8 @@
 """Imports torch's compiler only when something is compiled.
 
-Creating and stepping a torch optimizer imports ``torch._dynamo``: 830 modules, which take as long as torch itself and a
-third of a run's start. Optimizers only use the module to mark code that must not be compiled. A small placeholder
-module accepts these marks, and imports the real module for any other use.
+Creating and stepping a torch optimizer imports ``torch._dynamo``. Its 830 modules take as long to import as torch
+itself, a third of a run's startup time. Optimizers only use the module to mark code that must not be compiled. A small
+placeholder module accepts these marks, and imports the real module for any other use.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ def _begin(given: Callable[[int], None] | None, worker: int, number: int) -> Non
     handler instead of SIG_IGN, which programs started by the data set would inherit.
     """
     signal.signal(signal.SIGTERM, lambda *_: None)
-    try:  # exit with the training process: torch misses its death if it dies during this function
+    try:  # exit when the training process does; torch's watchdog misses a death during this function
         end_with(pidfd_open(worker))
     except ProcessLookupError:
         os._exit(1)

@@ -16,7 +16,7 @@ from typing import Any
 
 SENT_BEFORE_THE_END = (signal.SIGUSR1, signal.SIGUSR2)  # signals that SLURM can send shortly before it kills a job
 
-_ALONE_S = 3.0  # if the run is not being stopped this long after a SIGTERM, the signal was for this worker alone
+_ALONE_S = 3.0  # seconds to wait after a SIGTERM to see if the whole run is stopping; if not, the worker exits
 
 _PACKAGE = Path(__file__).parents[2]
 # Folders of paceline whose code calls the user's script. If any other paceline file is on the call stack, an optimizer

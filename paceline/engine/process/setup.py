@@ -1,4 +1,4 @@
-"""The description of a run that each process gets at its start. The launcher can write it without torch."""
+"""Defines the settings that each process of a run gets at its start. Does not import torch."""
 
 from __future__ import annotations
 

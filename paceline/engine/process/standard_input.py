@@ -35,8 +35,10 @@ class StandardInput:
         os.write(self._read, b"\x00")  # byte 0 is a flag, set once the input has ended; the input follows it
 
     def open(self, rank: int, is_interrupted: Callable[[], bool], waits: Callable[[], None]) -> None:
-        """Sets ``sys.stdin`` of worker ``rank``. Programs that the script starts get no input, but see the terminal's
-        size. Calls ``waits`` if this worker waits for input and worker 0, whose output is shown, does not."""
+        """Sets ``sys.stdin`` of worker ``rank``. The script's subprocesses get no input, but see the terminal's size.
+
+        ``waits``: called if this worker waits for input while worker 0 does not, so that the user sees no prompt.
+        """
         empty = os.open(os.devnull, os.O_RDONLY)
         if os.isatty(self._given):
             with suppress(OSError):  # some containers have no /dev/pts

@@ -1,6 +1,6 @@
 """Saves the feature scaling of tables (``Table.fit``: means, deviations, categories) with the model's weights.
 
-A saved model then scales each row as in training, whatever other rows a later table has.
+So new data for a saved model is scaled with the statistics of the training data, not with its own.
 """
 
 from __future__ import annotations

@@ -47,8 +47,8 @@ def is_users(file: str) -> bool:
 
 @cache
 def is_users_module(module: str) -> bool:
-    """True if the module belongs to the user's project. A module without a file, such as a notebook's ``__main__``,
-    does unless it is in the standard library.
+    """True if the module belongs to the user's project. That includes modules without a file, such as a notebook's
+    ``__main__``, unless they are in the standard library.
     """
     file = getattr(sys.modules.get(module), "__file__", None)
     return module.partition(".")[0] not in sys.stdlib_module_names if file is None else is_users(file)

@@ -67,8 +67,8 @@ class Collectives:
     ) -> tuple[Any, bytes]:
         """Allocates memory that all workers share. Returns it and the ``spec`` bytes that worker 0 has passed.
 
-        Blocks until all workers have called this. ``by_place`` lists the ranges that have an area for each worker, as
-        (start, bytes per worker, workers). ``keeps`` leaves the memory's file descriptor open.
+        Blocks until all workers have called this. ``by_place`` lists the per-worker arrays in the memory, each as
+        (start, bytes per worker, workers). If ``keeps`` is True, the memory's file descriptor stays open.
         """
         self._before_call()
         self.number += 1
@@ -213,7 +213,7 @@ class Collectives:
         try:
             compare(spec, first, self._rank)
             exchange.attach(ExchangeMemory(memory, spec), self.number, account)
-            attached()  # from now on, this worker may have to clean up after dead workers in this memory
+            attached()  # from now on, this worker may have to finish a dead worker's update in this memory
             if not self._is_filled():
                 segment.enlarge(memory, segment.in_use(size, places, self._board.width))
                 if fetch is not None:

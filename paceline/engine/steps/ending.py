@@ -22,7 +22,7 @@ from paceline.protocol import messages
 from paceline.protocol.log import Entry
 from paceline.protocol.stopping import CHECK_ROUNDS, Stopping
 
-# After training has ended, a script that keeps calling step() exits after both this many calls and seconds.
+# A script that keeps calling step() after training has ended is stopped once it exceeds both limits: calls, seconds.
 _IDLE_STEPS, _IDLE_S = 1000, 10.0
 _TRAINING, _DONE, _INTERRUPTED = 0, 1, 2  # a worker's status: still training, finished, or stopped by Ctrl-C
 _GOES_ON = (
@@ -56,7 +56,7 @@ class Ending:
         self._stopping = Stopping(job.steps, job.epochs, job.until_loss, job.patience)
         self._ended = _DONE if job.steps == 0 else _TRAINING
         self.departed = False  # True if this worker has left the run before the others
-        self._owes_interrupt = False  # True while a KeyboardInterrupt has still to be raised in the script
+        self._owes_interrupt = False  # True if Ctrl-C was pressed and KeyboardInterrupt is not raised yet
         self._ended_s, self._idle_steps = 0.0, 0
         self._ended_in = 0  # number of the batch during which training ended; 0 if there is none
         self._steps_together = job.pace.averages_gradients and context.pushing is None
@@ -74,8 +74,8 @@ class Ending:
     def may_follow(self, index: int) -> bool:
         """True if optimizer ``index`` may still step although training has just ended.
 
-        That is so if another optimizer ended training on the current batch, and this one has not stepped since, as in a
-        GAN. Always False with workers on several machines.
+        This lets a GAN finish its batch: another optimizer's step ended training on the current batch, and this
+        optimizer has not stepped since. Always False with workers on several machines.
         """
         in_batch = 0 < self._ended_in == self._progress.batches
         return in_batch and self._steps_together and self._progress.lead.is_to_follow(index)

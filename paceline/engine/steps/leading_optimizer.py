@@ -15,18 +15,19 @@ from paceline.memory.lock import Lock
 from paceline.memory.segment import Memory
 
 SIZE_BYTES = 24
-# Positions of three shared integers: the index of the optimizer whose steps are counted, and the run's and that
-# optimizer's step counts at the time when it took over.
+# Indices into three shared integers: which optimizer's steps are counted, the run's step count when that optimizer was
+# chosen, and the optimizer's own step count at that time.
 _INDEX, _IN_RUN, _THEN = range(3)
 
 
 class Leading:
-    """Tracks which optimizer's steps count as the run's steps. It is the first one until ``share`` is called."""
+    """Tracks which optimizer's steps count as the run's steps. Until ``share`` is called, the first optimizer's do."""
 
     def __init__(self, exchanges: Sequence[Exchange], lock: Lock) -> None:
         self._exchanges, self._lock = exchanges, lock
         self._shared: Watched | None = None
-        # This worker's copy of (leading optimizer's index, run's steps and its own steps when it took the lead).
+        # Local copy of (index of the optimizer whose steps are counted, the run's step count when it was chosen, its
+        # own step count at that time).
         self._known = (0, 0, 0)
         self._is_first = True  # True if the next step is the first after an epoch or a collective call
         self._stepped: set[int] = set()  # optimizers that have stepped since the leading optimizer's last step
@@ -87,9 +88,9 @@ class Leading:
         return True
 
     def is_to_follow(self, index: int) -> bool:
-        """True if optimizer ``index`` has not stepped since the leading one last did in this epoch.
+        """True if optimizer ``index`` has yet to step after the *leading* optimizer's latest step in this epoch.
 
-        Always False for the leading optimizer itself.
+        The leading optimizer is the one whose steps the run counts. For that optimizer, the result is always False.
         """
         return index != self._known[_INDEX] and not self._is_first and index not in self._stepped
 

@@ -115,7 +115,7 @@ class Merger:
         self._behind: dict[int, _Behind] = {}  # epoch -> values logged after it
         self._time_s = 0.0  # seconds from the start of the run to the last reported step
         self._gaps = False
-        # Steps whose record already includes the samples of workers that have not reported yet.
+        # Steps that were reported with their full sample count, although some workers' metrics were missing.
         self._filled = set[int]()
         self._samples: dict[int, float] = {}  # worker -> number of samples that it has reported
         self._unreported = 0  # samples that dead workers have trained on and not reported
@@ -211,7 +211,7 @@ class Merger:
 
     def _metric(self, key: int, merged: _Round, *, is_late: bool) -> Metric:
         if not is_late:
-            # Count at least ``key`` steps: a killed worker may not have reported its last ones.
+            # The step count is at least ``key``, the step's number: a killed worker may have left steps unreported.
             self._steps = max(self._steps + int(max(row.steps for row in merged.rows)), key)
         samples, of_round = merged.total("samples"), max(row.round_samples for row in merged.rows)
         if key in self._filled:

@@ -56,7 +56,7 @@ def changes_measured_gradients() -> ConfigError:
 def sums_before_step() -> ConfigError:
     return ConfigError(
         "the script calls run.sum or run.mean between a batch and its optimizer.step()",
-        why="with --batches-per-step, workers compute different numbers of batches, and could not meet there",
+        why="with --batches-per-step, workers compute different numbers of batches, and cannot all reach this call",
         fix=f"after optimizer.step(): {_GUARD}",
     )
 
@@ -187,5 +187,5 @@ def disputed(workers: Sequence[int], batch: int, step: int) -> str:
         f"{named} compute different gradients of batch {batch} in step {step}; such batches are left out",
         why="a machine computes wrongly, or the script has random generators of its own or carries a state from batch "
         "to batch",
-        fix="with three workers, the audit can name a wrong one",
+        fix="with three workers, the audit can identify the faulty worker",
     )

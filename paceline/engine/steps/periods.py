@@ -1,7 +1,7 @@
-"""Averages parameters early, when a worker reaches the end of its data or its script between two regular averages.
+"""Averages parameters early if a worker's data or script ends between two scheduled averages.
 
-At pace local, parameters are averaged after a number of local steps, and all workers must take part. With several
-optimizers, a worker must first average the parameters for which another worker waits.
+With ``--pace local``, parameters are averaged after a number of local steps, and all workers must take part. With
+several optimizers, a worker begins with the optimizer for which another worker is already waiting.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ def _calls() -> tuple[str, tuple[tuple[str, int], ...]]:
 
 
 def tell_where_asked(context: Context, script_waits_in: Callable[[], str] = waits_in) -> None:
-    """Makes this worker tell the launcher on which line its script waits, each time an alarm wakes the worker."""
+    """Makes this worker report the script line at which it waits to the launcher, when ``board.alarm()`` wakes it."""
     board, hear, told = context.board, context.board.on_alarm, [""]
 
     def on_alarm(ask: Callable[[], object]) -> None:

@@ -1,8 +1,8 @@
-"""Counts the samples behind an optimizer's next gradient. This count is the worker's weight in the gradient average.
+"""Counts the samples from which an optimizer's next gradient is computed, to weight it in the average over workers.
 
-It covers the samples read since the optimizer's last step, except those whose gradients the script has cleared.
-``optimizer.zero_grad()`` clears the gradients of all batches before the current one. Whether it also cleared the
-current batch's gradient, or came before its backward pass, is known only when the next batch is read.
+The count covers the samples read since the optimizer's last step, except those whose gradients the script has cleared.
+``optimizer.zero_grad()`` clears the gradients of all batches before the current one. It may come before or after the
+current batch's backward pass; this is known only when the next batch is read.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Weights:
         self.samples = 0  # number of samples read for training so far
         # Loader index -> (total samples read before its current batch, size of that batch).
         self._in_hand: dict[int, tuple[int, int]] = {}
-        # For each optimizer: the total of samples read before the first batch of its next gradient.
+        # For each optimizer: the value of ``samples`` at which the count for its next gradient begins.
         self._since: list[int] = []
 
     def add_exchange(self) -> None:
@@ -63,9 +63,9 @@ class Weights:
         self._since = [min(since, samples) for since in self._since]
 
     def samples_of(self, exchange: int) -> int:
-        """Returns the number of samples behind the gradient of the optimizer with index ``exchange``.
+        """Returns from how many samples the gradient of optimizer number ``exchange`` was computed.
 
-        If no samples were read since its last step, the script steps again on the current batches, so these count.
+        If the script steps again without reading a new batch, returns the size of the current batches.
         """
         return self.samples - self._since[exchange] or sum(samples for _, samples in self._in_hand.values())
 

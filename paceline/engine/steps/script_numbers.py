@@ -25,8 +25,8 @@ class ScriptNumbers:
     def __init__(self, is_left_out: Callable[[Any], bool]) -> None:
         """``is_left_out`` returns True for objects whose attributes must not be read."""
         self._is_left_out = is_left_out
-        # The script's functions that keep numbers between batches, innermost first: (code object, variable names, stack
-        # frames from the previous entry). Found once per epoch, since inspecting every frame is too slow.
+        # The script's functions that keep numbers between batches, innermost first: (code object, variable names,
+        # distance in stack frames from the previous item). Found once per epoch, since inspecting every frame is slow.
         self._places: list[tuple[CodeType, Carried, int]] = []
 
     def find(self) -> None:

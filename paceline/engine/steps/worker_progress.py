@@ -29,7 +29,8 @@ class Progress:
         self.pushes_a_step = self.workers if self._pace.applies_on_arrival else 1
         self.weights = Weights()
         self.lead = Leading(exchanges, context.lock)
-        self._passes_before: dict[int, int] = {}  # loader index -> epochs that the run had finished when it was wrapped
+        # Loader index -> number of finished epochs when the loader was wrapped.
+        self._passes_before: dict[int, int] = {}
         self.batches = 0  # number of batches that the script has got
         self.evaluated_from = -1  # batch count at the start of the last finished evaluation; -1 if there was none
         self.summed_at = -1  # batch count at the last call of ``run.sum`` or ``run.mean``; -1 before the first
@@ -49,7 +50,7 @@ class Progress:
         self._rows = bytearray()
         self._flushed_s = self._step_done_s = time.monotonic()
         self._waited_s = 0.0  # this worker's total waiting time, in seconds, when the last step ended
-        # Seconds of computing for this step, as a remote worker has measured them on its own machine; else 0.
+        # For a remote worker: this step's computing time in seconds, measured on its own machine. Otherwise 0.
         self.computed_there_s = 0.0
         self.computed_s = 0.0  # seconds that this worker has computed since it began, without waiting
         self._times_slower = context.job.slowed.get(context.rank, 1.0)
@@ -98,7 +99,8 @@ class Progress:
         self.batch_stepped = self.batch_dropped = False
         self.weights.begin_batch(loader, samples)
         self.batch_samples = samples
-        # Publish the batch in progress, but not before the first step, which may be slow as it compiles kernels.
+        # Write the current batch's number to shared memory, except before the first step, which may be slow as it
+        # compiles kernels.
         if self.own_steps:
             self._board.in_hand[self._rank] = self.batches
 
@@ -163,7 +165,7 @@ class Progress:
         """Adds the time since the last step to the computing time, minus any wait for a gradient norm."""
         waited_s = self._board.waited_s - self._waited_s
         computing_s = time.monotonic() - self._step_done_s - waited_s
-        if 0 < self.computed_there_s < computing_s:  # the time not measured as computing went into communication
+        if 0 < self.computed_there_s < computing_s:  # the rest of the elapsed time was spent on communication
             self.row.exchanging_s += computing_s - self.computed_there_s
             computing_s = self.computed_there_s
         if self._times_slower > 1:

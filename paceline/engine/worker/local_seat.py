@@ -44,7 +44,7 @@ from paceline.protocol.rounds import LEFT
 
 _ENDED_EARLY = warning(
     "the script has ended while it repeated finished epochs, so the resumed run has trained nothing",
-    why="it gets one batch in each of these epochs, and has perhaps stopped early by the loss of that",
+    why="it gets one batch in each of these epochs, and has perhaps stopped early by that batch's loss",
     fix="loss = run.mean(loss)   # returns the earlier results while epochs are repeated",
 )
 
@@ -60,7 +60,7 @@ class LocalSeat(SeatSteps):
     def __init__(
         self, context: Context, keeper: Keeper | None = None, script_waits_in: Callable[[], str] = waits_in
     ) -> None:
-        """If the script runs in another process, its proxy passes a ``keeper`` and ``script_waits_in`` that query it.
+        """Both optional arguments are for a proxy, whose script runs in another process.
 
         ``keeper`` saves and restores the script's state; ``script_waits_in`` returns the line where the script waits.
         """
@@ -106,7 +106,8 @@ class LocalSeat(SeatSteps):
             self.exchanges[index : index + 1] = [exchange]
 
         if index == 0 and replaces is None and not self.catching_up.joined:
-            # A restarted script may have loaded its own checkpoint before ``run.wrap``. Skip the epochs before it.
+            # A restarted script may have loaded its own checkpoint before ``run.wrap``. If so, the epochs before that
+            # checkpoint are skipped.
             self.passes.loads(mark_of(exchange.parameters) if mark is None else mark, state=bool(optimizer.state))
         if index == 1 and replaces is None:
             self._share_lead()

@@ -1,7 +1,7 @@
-"""The calls of a worker with a ``paceline.Embedding`` that must run on the coordinator's host.
+"""Implements the parts of ``paceline.Embedding`` that must run on the coordinator's host.
 
-They exchange the addresses of the row servers (the processes that hold the embedding rows), and read which optimizer
-steps these servers must still apply. ``embeddings/servers/worker_tables.py`` is the script's side.
+These calls share the addresses of the row servers (the processes that hold the embedding rows), and read which
+optimizer steps these servers must still apply. ``embeddings/servers/worker_tables.py`` is the script's side.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class RowCalls(Protocol):
         """Sends the launcher the addresses and tables of the embedding servers, encoded in ``told``."""
 
     def new_steps(self, index: int) -> RecentSteps:
-        """Returns optimizer ``index``'s steps since the last call that an embedding server may not have applied."""
+        """Returns the steps of optimizer ``index`` since the last call; embedding servers may not have applied them."""
 
 
 class RowSeat(RowCalls):

@@ -97,7 +97,7 @@ class Seat(Protocol):
 
     @property
     def averaged(self) -> dict[int, float]:
-        """The weight of each worker's gradient in the last average, by rank."""
+        """Rank -> how much that worker's gradient counted in the last average."""
 
     # --- collectives: all workers make these calls in the same order ---
 
@@ -147,7 +147,7 @@ class Seat(Protocol):
     def claim_batch(self, count: int, reads_ahead: bool) -> Turn:
         """Claims this worker's first batch of the next step, which consists of ``count`` batches.
 
-        ``reads_ahead``: the worker prefetches data, so it should get only the batches that it expects.
+        ``reads_ahead``: the worker prefetches data, so it should get only the batches that it has planned to read.
         """
 
     def store_batch(self, *, void: bool) -> Turn | None:
@@ -176,13 +176,13 @@ class Seat(Protocol):
     # --- reports ---
 
     def log(self, loss: float | None, values: dict[str, float]) -> None:
-        """Records the current batch's loss, and other values of the step; after an epoch, values of the epoch."""
+        """Records the current batch's loss and other metrics. Between two epochs, they count for the finished epoch."""
 
     def tell(self, text: str, kind: str = "alarm") -> None:
         """Shows the user a message. ``kind``: see events.Notice."""
 
     def dropped(self, index: int, in_hand: bool) -> None:
-        """Records that the script has zeroed gradients without a step. ``in_hand``: also the current batch's."""
+        """Records a ``zero_grad`` without a step. ``in_hand``: it has also cleared the current batch's gradient."""
 
     def computes(self, mark: int) -> None:
         """Reports a hash of this worker's first gradients. The launcher warns if two workers have the same."""
@@ -230,7 +230,7 @@ class Follower:
         """Called before the norm of optimizer ``index``'s averaged gradient is computed."""
 
     def measured(self, index: int) -> None:
-        """Called after a gradient norm was computed. ``Seat.averaged`` then has each worker's weight in it."""
+        """Called after a gradient norm was computed. ``Seat.averaged`` then says how much each worker counted."""
 
     def loaded_state(self, index: int) -> None:
         """Called when the script has loaded or cleared the state of an optimizer."""

@@ -59,9 +59,9 @@ class SeatSteps(Parts):
         self._strikes = Strikes(context)
         self._losses, self._epoch_losses = LossWatch(context, most=16), LossWatch(context, most=3)
         self._samples_at_step = 0  # number of samples read before the last optimizer step
-        # True in the first step after joining mid-run; that step's gradient gets weight 0.
+        # True in the first step after joining mid-run, in which this worker's gradient counts as 0 samples.
         self._has_just_joined = False
-        self.averaged: dict[int, float] = {}  # worker -> weight of its gradient in the last average
+        self.averaged: dict[int, float] = {}  # rank -> how much its gradient counted in the last average
         self.recording: Recording | None = None
         if self.job.profile:
             from paceline.engine.worker.record_trace import Recording  # imported late, since it loads torch's profiler
@@ -173,7 +173,8 @@ class SeatSteps(Parts):
         progress, weight = self.progress, self._weight(index)
         progress.weights.restart_count(index)
         if leads:
-            # The metrics include samples whose gradients the script has dropped. Without loaders, no samples are known.
+            # Samples count in the metrics even if the script discarded their gradients. Without loaders, the count is
+            # 0.
             progress.row.samples += progress.samples - self._samples_at_step if self.passes.count else 0
             self._samples_at_step = progress.samples
             progress.row.steps += 1
@@ -296,8 +297,10 @@ class SeatSteps(Parts):
         return told | {"leading": leading, "hash_seed": os.environ.get("PYTHONHASHSEED")}
 
     def state_after(self, index: int, number: int) -> dict[str, Any]:
-        """Returns the ``state.json`` of a checkpoint after synchronous step ``number`` of optimizer ``index``. Call it
-        under the run's lock, when all gradients of the step are there, and before this worker has applied it."""
+        """Returns the ``state.json`` of a checkpoint after synchronous step ``number`` of optimizer ``index``.
+
+        Call it under the run's lock, after all workers have sent their gradients and before this one applies them.
+        """
         lead, memory = self.progress.lead, self.exchanges[index].memory
         for worker in range(self._board.width):
             self.settling.settle_place(worker, memory.data_position(worker, number))

@@ -92,7 +92,7 @@ class Reader:
     def in_turn(self, loader: Any) -> Any:
         """Makes worker 0's own loader read under the same lock as the threads that read for other workers."""
         dealing = loader._paceline
-        # Disable reading the unsharded loader: only worker 0 could, and all workers must behave alike.
+        # Disable access to the whole, unsharded loader: only worker 0 has it, and all workers must behave alike.
         dealing.whole = None
         batches = dealing.batches
 

@@ -94,12 +94,12 @@ class StepTurns:
     # --- the optimizer ---
 
     def norm(self, chosen: bytes, order: float) -> float:
-        """Returns the norm of the whole step's gradient, or only of this batch's if this worker has more batches."""
+        """Returns the gradient norm of the whole step if this is the worker's last batch in it; else of this batch."""
         hand, pairs = self._hand, list(zip(self._seat.exchanges[0].parameters, chosen, strict=True))
         if hand is not None and not hand.is_over:
             hand.is_all = all(counts or parameter.grad is None for parameter, counts in pairs)
             if self._store(hand, void=False):
-                # Include all parameters: other batches of the step may give gradients to more of them.
+                # Include all parameters: one without a gradient in this batch may get one from another batch.
                 of_step = bytes([1]) * len(chosen) if hand.is_all else chosen
                 return self._seat.norm(0, of_step, order) * (1.0 if hand.factor is None else hand.factor)
         return norm_of([rows_of(parameter.grad) for parameter, counts in pairs if counts], order)

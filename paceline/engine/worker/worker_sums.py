@@ -59,7 +59,7 @@ class Sums:
             self._memory.set_file_size(self._past.size_bytes)
             self._memory.take_back(self._rank)
         self._is_resumed = context.resume is not None and not deaths
-        # True if other workers may have finished ``run.sum`` calls that this restarted script has still to make.
+        # True in a restarted or resumed worker, whose script may repeat ``run.sum`` calls that are already complete.
         self._comes_later = self._is_resumed or deaths > 0
         # Hash of a calling line -> (epoch, step count) at its last ``run.sum`` call.
         self._passes: dict[int, tuple[int, int]] = {}
@@ -151,7 +151,7 @@ class Sums:
         for worker in found[1:]:
             total += memory.numbers(worker)
         end, step = memory.file_end, self._seat.step_number
-        # Training has ended: file the sum under the next step, so that a resumed run computes it again.
+        # After the end of training, save the sum with the next step's number, so that a resumed run computes it again.
         if any(self._board.ended):
             step += 1
         try:
@@ -195,8 +195,9 @@ class Sums:
             is_ghost, end = seat.catching_up.is_muted, memory.file_end
             if (past := self._past.next(end, summand.place, of_pass=is_ghost)) is not None:
                 return past
-            # While replaying epochs, use only this worker's values. A worker added mid-run instead waits below for the
-            # last epoch's saved sums: if it joined the run before these, the others would wait for it.
+            # While the script replays finished epochs, return only this worker's values. Exception: a worker added
+            # mid-run waits below until the others have saved the last epoch's sums. If it joined the run earlier, they
+            # would wait for it.
             if is_ghost or (seat.catching_up.is_behind if seat.catching_up.is_added else seat.is_behind):
                 return summand.own
             if self._is_resumed:

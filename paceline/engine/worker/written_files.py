@@ -42,7 +42,7 @@ class Writing:
     def hear(self, event: str, args: tuple[Any, ...]) -> None:
         """An audit hook (``sys.addaudithook``), called before the file is opened or the folder created."""
         if event == "open" and isinstance(args[1], str) and not {*"wax+"}.isdisjoint(args[1]):
-            # Ignore folders, which ``tempfile`` opens.
+            # ``tempfile`` also calls ``open`` on folders; ignore those calls.
             if not (isinstance(args[0], str | os.PathLike) and os.path.isdir(args[0])):
                 self._writes(args[0])
         elif event == "os.mkdir":

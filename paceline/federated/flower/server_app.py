@@ -23,7 +23,8 @@ from safetensors.torch import load_file, save_file
 
 SCRIPT = Path(__file__).with_name("train.py")
 AVERAGES = ("FedAvg", "FedProx", "FedMedian", "FedTrimmedAvg", "Krum", "MultiKrum", "Bulyan")
-OPTIMIZERS = ("FedAdam", "FedAdagrad", "FedYogi", "FedAvgM")  # strategies that use the mean update as a gradient
+# Strategies that run a server-side optimizer on the mean update.
+OPTIMIZERS = ("FedAdam", "FedAdagrad", "FedYogi", "FedAvgM")
 
 app = ServerApp()
 

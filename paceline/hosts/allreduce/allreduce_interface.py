@@ -22,13 +22,13 @@ class AllReduce(Protocol):
         return False
 
     def begin_average(self, number: int, *, is_on: bool) -> None:
-        """Begins step ``number``. ``is_on``: average its gradients."""
+        """Begins step ``number``. With ``is_on=False``, the gradients of this step are not averaged."""
 
     def reduce(self, buckets: Iterable[int], *, is_all: bool = False) -> None:
         """Starts to average these buckets of gradients. ``is_all``: all gradients are final."""
 
     def finish_average(self, number: int, weights: Mapping[int, float]) -> bool:
-        """Waits for the average of step ``number``. ``weights``: each worker's weight in the average. Returns False if
+        """Waits for the average of step ``number``. ``weights``: rank -> its averaging coefficient. Returns False if
         the average will not arrive, or if ``weights`` is empty. May be called again for the same step."""
         return False
 

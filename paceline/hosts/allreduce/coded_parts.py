@@ -36,7 +36,8 @@ class CodedParts(GradientParts):
         self._codec, self._flush = codec, flush
         self._coded = {cell for cell in range(len(self.cells)) if self.total(cell).dtype == torch.float32}
         sizes = {(cell, member): len(self.share(averages, cell, member)) for cell in self._coded for member in members}
-        # (block, rank) -> encoder of the gradients sent to that rank. This worker's own entries encode its averages.
+        # (gradient chunk, rank) -> encoder for the gradients sent to that rank. The entries with this worker's own rank
+        # encode the averages that it computes.
         self._sent = {key: Feedback(codec, size) for key, size in sizes.items() if size}
         for (cell, other), size in sizes.items():
             if other == rank:

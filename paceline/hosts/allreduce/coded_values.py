@@ -62,7 +62,7 @@ class WorkersEnd(_End):
             yield f"coded/{self._name}/{place}", feedback.data
 
     def end_coded_step(self, *, counted: bool) -> None:
-        """Ends an optimizer step. ``counted``: the step has used this worker's gradient."""
+        """Ends an optimizer step. ``counted``: True if the step used this worker's gradient."""
         for feedback in self._sent if counted else ():
             feedback.applied(self._step)
         self._step += 1
@@ -95,7 +95,8 @@ class CoordinatorsEnd(_End):
             torch.neg(values, out=self._had[place])
 
     def differences(self, newest: Vectors) -> Iterator[Sent]:
-        """Yields the compressed difference of each bucket: newest parameters minus the worker's. Send all of them."""
+        """Yields the compressed difference of each bucket: newest parameters minus the worker's. The caller must send
+        every one."""
         for place, values in self._each(newest):
             had, decoded, left_out = self._had[place], self._decoded[: len(values)], self._left_out[: len(values)]
             self._codec.encode_rest(values, had, left_out, decoded, self._sent[place])

@@ -51,7 +51,7 @@ def buckets(table: TensorTable) -> tuple[Bucket, ...]:
 
 
 def joined(some: Sequence[Bucket], count: int) -> tuple[Bucket, ...]:
-    """Joins up to ``count`` adjacent buckets into one. Each of ``count`` hosts averages a share of the joined bucket.
+    """Merges up to ``count`` adjacent buckets into one, of which each of ``count`` hosts then averages a shard.
 
     The last buckets stay small: they are complete only when backward ends, so nothing hides the time to send them.
     """
@@ -76,7 +76,8 @@ class EarlyBuckets:
         self._announced: set[int] = set()  # buckets that were reported as complete in this step
         self._passes = [0] * len(replica.parameters)  # number of backward passes since the last step, by parameter
         self._expected_passes = 1  # the guessed number of backward passes before the next step
-        # steps until sending during backward resumes; consecutive steps that sent most buckets too early
+        # ``_paused``: steps left until gradients are sent during backward again. ``_wrong``: consecutive steps in which
+        # most buckets changed after they were sent.
         self._paused = self._wrong = 0
         self.was_finite = True  # False if the last step's gradients had NaN or infinity
         self._hooks: list[RemovableHandle] = []
@@ -108,7 +109,7 @@ class EarlyBuckets:
             self._tell(place)
 
     def gather(self) -> list[int]:
-        """Writes all gradients to shared memory. Returns the buckets that were not published, or have changed since."""
+        """Writes all gradients to shared memory. Returns the buckets to send: those not sent yet, or changed since."""
         replica, early = self._replica, len(self._announced)
         self.was_finite = replica.write_gradients()
         others = {place for place, bucket in enumerate(self._buckets) if not replica.written.isdisjoint(bucket.params)}

@@ -1,7 +1,7 @@
 """Buffers for the dense gradients and averages of the all-reduce between hosts (reducers.py). One worker of each host,
 its reducer, averages a shard.
 
-    gradients of this host --> the reducer that averages the share --> averages on all hosts
+    gradients of this host --> the reducer that averages the shard --> averages on all hosts
 
 Nothing is copied for sending, unless a codec compresses it (coded_parts.py).
 """
@@ -24,7 +24,7 @@ SHARE_BYTES = 3 * 2**19  # the most bytes of gradients that one worker averages 
 
 @dataclass(frozen=True)
 class Cell:
-    """A block of gradients: values ``[start, stop)`` of a flat vector. Each host averages a part of it."""
+    """A chunk of gradients: values ``[start, stop)`` of a flat vector. Each host averages one shard of the chunk."""
 
     vector: str
     start: int
@@ -43,15 +43,15 @@ class GradientParts:
         self._rank, self._members, self.averages, self._is_for_all = rank, list(members), averages, is_for_all
         self._others = [member for member in members if member != rank]
         self._own: Vectors = averages  # this host's gradients; a placeholder until ``use`` is called
-        self.cells, self.of = _cut(buckets, len(members))  # ``of[bucket]``: indices of its blocks in ``cells``
+        self.cells, self.of = _cut(buckets, len(members))  # ``of[bucket]``: indices of its chunks in ``cells``
         self.owned = [cell for cell in range(len(self.cells)) if len(self.total(cell))]
-        self._inbox = {  # received gradients, by sender, block and buffer (0 or 1)
+        self._inbox = {  # received gradients, by sender, chunk and buffer (0 or 1)
             (other, cell, half): torch.zeros_like(self.total(cell))
             for other in self._others
             for cell in self.owned
             for half in range(1 + is_for_all)
         }
-        self._come = {  # memory for the averages of other hosts, by sender and block
+        self._come = {  # memory for the averages of other hosts, by sender and gradient chunk
             (other, cell): self.share(averages, cell, other)
             for other in (() if is_for_all else self._others)
             for cell in range(len(self.cells))
@@ -61,7 +61,7 @@ class GradientParts:
         self._own = own
 
     def share(self, vectors: Vectors, cell: int, reducer: int) -> torch.Tensor:
-        """Returns the part of a block that worker ``reducer`` averages. It may be empty."""
+        """Returns the shard of gradient chunk ``cell`` that worker ``reducer`` averages. It may be empty."""
         where = self.cells[cell]
         start, stop = where.start, where.stop
         if not self._is_for_all:
@@ -81,7 +81,7 @@ class GradientParts:
         return as_bytes(self.share(self._own, cell, reducer))
 
     def average(self, cell: int, number: int) -> memoryview:
-        """Returns the average that this worker has computed for a block, as bytes to send."""
+        """Returns the average that this worker has computed for gradient chunk ``cell``, as bytes to send."""
         return as_bytes(self.total(cell))
 
     def place_part(self, sender: int, cell: int, number: int) -> memoryview | None:
@@ -94,7 +94,7 @@ class GradientParts:
         return None if room is None else as_bytes(room)
 
     def came(self, sender: int, cell: int) -> None:
-        """Called when another host's average of a block has arrived. A subclass with a codec decodes it here."""
+        """Called when another host's average of a gradient chunk has arrived. A compressing subclass decodes it."""
 
     def gradients(self, cell: int, number: int) -> list[torch.Tensor]:
         """Returns all hosts' gradients for the values that this worker averages."""
@@ -106,7 +106,7 @@ class GradientParts:
 
 
 def _cut(buckets: Sequence[Bucket], count: int) -> tuple[list[Cell], list[list[int]]]:
-    """Divides buckets into blocks for ``count`` hosts. Returns the blocks, and the indices of each bucket's blocks."""
+    """Splits buckets into chunks for ``count`` hosts. Returns the chunks, and the indices of each bucket's chunks."""
     cells: list[Cell] = []
     of: list[list[int]] = []
     for bucket in buckets:

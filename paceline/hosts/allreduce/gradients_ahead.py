@@ -29,7 +29,8 @@ class Ready:
         self._announced: set[int] = set()
         self._is_unchanged = True  # False once a bucket has changed after it was published in this step
         self._last_round = 0  # the last step in which buckets were published
-        # The step whose buckets may have been published once already, by a skipped step or a crashed process.
+        # A step number that may be in use for the second time, after a skipped step or a crash. Gradients that were
+        # published earlier under this number are stale.
         self._reused_round = self._next_round
 
     @property

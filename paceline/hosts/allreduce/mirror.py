@@ -36,7 +36,7 @@ class Broken(Exception):
 
 
 class Undecided(Exception):
-    """Raised if the worker must ask which workers are alive, but still waits for the answer to an earlier call."""
+    """Raised if a worker cannot ask the coordinator which workers are alive, because another call is pending."""
 
 
 def arithmetic() -> str:
@@ -65,7 +65,7 @@ def sources_of(
 
 
 def note(memory: ExchangeMemory, told: mirrors.Follow) -> None:
-    """Copies a step's gradient weights, clipping factors, masks and hyper-parameters from a message to ``memory``."""
+    """Copies a step's averaging coefficients, clipping factors, gradient masks and hyper-parameters to ``memory``."""
     memory.loads[0] = told.loads
     for worker, weight, factor, mask in told.sources:
         slot = memory.slots[worker]
@@ -122,8 +122,10 @@ class Mirror:
         self._step(told, optimizer, 0, 1)
 
     def _receive(self, told: mirrors.Follow) -> None:
-        """Writes each gradient's weight in the average to ``memory``. If the hosts average gradients among themselves,
-        first waits for the average. Raises Broken if the average does not arrive."""
+        """Records in ``memory`` how the step averages the workers' gradients.
+
+        If the hosts all-reduce their gradients, first waits for the average. Raises Broken if it does not arrive.
+        """
         weights = {worker: weight for worker, weight, *_ in told.sources}
         if self._reducers is not None and not self._reducers.finish_average(told.number, weights):
             self._reducers.stop()
@@ -134,13 +136,13 @@ class Mirror:
             self.memory.slots[worker].write_lies_in(told.number, slot)
 
     def _slot_of(self, worker: int) -> int | None:
-        """Returns the rank whose buffer has the average that includes this worker's gradient. None: no average."""
+        """Returns the rank whose buffer holds the average with ``worker``'s gradient; None if it was not averaged."""
         return None
 
     def _step(self, told: mirrors.Follow, optimizer: optim.Optimizer, share: int, shares: int) -> None:
         if self._stepper is None:
             shards = Shards(self._spec, self.memory, type(optimizer), vars(optimizer))
-            # No undo log (``saves=False``): after a crash, nobody uses this copy of the parameters.
+            # ``saves=False`` keeps no undo log, since this copy of the parameters is discarded after a crash.
             self._stepper = Stepper(shards, self.memory, saves=False, sources=by_host)
         contributors = tuple(source[0] for source in told.sources)
         self._begin_change()

@@ -1,7 +1,7 @@
 """Sends the gradients of all other workers to a mirror: a copy of the parameters on another host (mirror.py).
 
     gradients in shared memory -> send_buffer.py -> network
-    at the end of each step: its weights and hyper-parameters (Follow) -> network
+    at the end of each step: averaging coefficients and hyper-parameters (Follow) -> network
 
 Runs on the coordinator's host, in the proxy of the mirror's worker. If several workers share the mirror, only the first
 one's proxy sends gradients.
@@ -100,7 +100,7 @@ class Forward:
         settings = b"" if known == self._settings else slots[first].settings
         self._settings = known
         sources = sources_of(slots, number, contributors)
-        # Not ``memory.loads``: another worker may already have loaded a checkpoint after this step.
+        # Reads each worker's count of loaded checkpoints at this step. ``memory.loads`` may include a later load.
         loads = max(slots[worker].loads(number) for worker in contributors)
         self._follow = mirrors.Follow(number, loads, sources, settings)
         self._closed(self._follow)

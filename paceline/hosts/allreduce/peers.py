@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _MEET_S = 20.0
 _LOOK_S = 0.01
 _LEAVE_S = 2.0
-_LAST_S = 10.0  # how long hosts may take to send the rest of a step after another one has closed its link
+_LAST_S = 10.0  # after one host closes its connection, the others have this long to finish the step's messages
 ROLE = "peer"
 NOT_ONE = "- 0 -"  # published instead of an address by a worker that does not average with other hosts
 
@@ -127,10 +127,10 @@ class Peers:
         return any(link.ended is not None and not link.peer_left for link in list(self._links.values()))
 
     def are_lost(self, hosts: Sequence[int]) -> bool:
-        """True if messages that ``hosts`` have not sent yet will never arrive.
+        """True if it is useless to wait for more messages from ``hosts``.
 
-        That is so if one of them has closed its link, or any link has failed. It is also so _LAST_S after any other
-        host has closed its link, since ``hosts`` may be waiting for that host.
+        This is the case if one of them has closed its connection, or if any connection has failed. It is also the case
+        if another host closed its connection over _LAST_S seconds ago, since ``hosts`` may be waiting for that host.
         """
         gone = [other for other, link in list(self._links.items()) if link.ended is not None]
         is_late = time.monotonic() > self._first_end_s + _LAST_S

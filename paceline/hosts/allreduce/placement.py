@@ -48,7 +48,7 @@ class Placement:
 
     @property
     def may_reduce(self) -> bool:
-        """True if this worker should average gradients with other hosts. False for a worker that has joined later."""
+        """True if this worker should all-reduce gradients with other hosts. False if it joined a running job."""
         hosts = self.around.hosts
         are_known = len(hosts) == self.job.workers and self.around.are_apart and hosts[0] == self.coordinator
         return may_reduce(self.job) and are_known and self.around.store is not None and not self.is_newcomer

@@ -1,6 +1,6 @@
 """Averages gradients between hosts by reduce-scatter and all-gather. The first worker of each host is its *reducer*.
 
-    gradients of a host --a share to each reducer--> reducers average their shares --averages--> all hosts
+    gradients of a host --a shard to each reducer--> reducers average their shards --averages--> all hosts
 
 The protocol is in protocol/hosts/reducer_shares.py. Gradients and averages are sent without a copy. That is safe: only
 the next step overwrites them, and no worker begins the next step before all hosts have received this step's data.
@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 
 def is_for_all(table: TensorTable) -> bool:
-    """True if the dense gradients are so small that each host averages all of them, not only a share."""
+    """True if the dense gradients are so small that each host averages all of them, not only a shard."""
     return sum(size * vector_dtype(vector).itemsize for vector, size in table.dense_sizes.items()) <= FOR_ALL_BYTES
 
 
@@ -70,7 +70,7 @@ class Reducers:
             self._parts = CodedParts(self._rank, self.members, buckets, vectors, codec, peers.flush)
         entries = [(param, entry) for param, entry in enumerate(table.entries) if entry.row]
         tables = [TableParts(param, entry, self._rank, self.members, averages) for param, entry in entries]
-        # block index -> buffers of a sparse gradient; these indices follow those of the dense blocks
+        # chunk index -> buffers of a sparse gradient; these indices follow those of the dense gradient chunks
         self._tables = dict(enumerate(tables, len(self._parts.cells)))
         lock = threading.RLock()
         self._changed = threading.Condition(lock)  # notified when all averages have arrived, or will not arrive
@@ -79,7 +79,7 @@ class Reducers:
         self._gathering = reducer_shares.ArrivedGradients(self._rank, self.members, cells, is_for_all=self._is_for_all)
         self.has_ended = False
         self.is_on = False
-        self._sent: dict[int, int] = {}  # block of gradients -> the last step whose average was sent
+        self._sent: dict[int, int] = {}  # gradient chunk -> the last step whose average was sent
         self._rows_sent = 0  # the last step whose sparse rows were sent
         # sends averages to the other hosts; used only by the averaging thread
         self._averages_post = PeerSender(peers, index)
@@ -242,7 +242,7 @@ class Reducers:
             )
         if isinstance(message, reducer_shares.AveragedShare):
             self._parts.came(sender, message.cell)
-            return  # no thread waits for a single average, only for the message after the last one
+            return  # wakes no thread: threads wait only for the message that all averages were sent
         with self._changed:
             match message:
                 case reducer_shares.SentRows(number=number, cell=cell):
@@ -288,10 +288,10 @@ class Reducers:
                 self._gathering.average(number, cell, ticket, shares)
 
     def _next(self) -> tuple[int, Sequence[float], int, int] | None:
-        """Waits for a block of gradients that all hosts have sent.
+        """Waits for a gradient chunk that all hosts have sent.
 
-        Returns the step number, the hosts' weights, the block's index and a ticket for recording its average. Returns
-        None when the all-reduce has ended.
+        Returns the step number, the hosts' averaging coefficients, the chunk's index and a token for recording its
+        average. Returns None when the all-reduce has ended.
         """
         gathering = self._gathering
         while True:

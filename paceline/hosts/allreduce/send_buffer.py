@@ -2,7 +2,7 @@
 
     gradients of the host's workers --average--> send buffer --> network
 
-During backward, each worker has the same weight in the average as in the last step. When this step's weights are known,
+The average is weighted. During backward it uses the last step's coefficients. When this step's are known,
 everything is averaged again, and changed buckets are sent again. The buffer is a copy, since a link may resend data
 after workers have overwritten their gradients.
 """
@@ -76,7 +76,7 @@ class SendBuffer(SharedReduce):
         self._buckets = all_buckets
         self._sent = {v: torch.zeros(size, dtype=vector_dtype(v)) for v, size in table.dense_sizes.items()}
         self._shares = dict.fromkeys(workers, 1 / len(workers))  # each worker's weight in the last average
-        # the step whose gradients may be sent; the last finished step
+        # ``_number``: the step whose gradients may be sent. ``_finished``: the last finished step.
         self._number, self._finished = number, number - 1
         self._sent_round = 0  # the last step whose buckets were all sent during backward
         self._busy = threading.Lock()
@@ -102,7 +102,7 @@ class SendBuffer(SharedReduce):
         self.allow(max(self._memory.stepped) + 1)
 
     def finish_average(self, number: int, weights: Mapping[int, float]) -> bool:
-        """Averages gradients with the final ``weights``, and sends changed buckets. Without weights, sends nothing."""
+        """Recomputes the weighted average and sends the buckets that changed. Sends nothing if ``weights`` is empty."""
         total = sum(weights.values())
         with self._busy, suppress(LinkEnded):
             self._finished = number
@@ -143,7 +143,7 @@ class SendBuffer(SharedReduce):
                     self._send(number, place, start, stop)
 
     def _cut(self, place: int) -> Iterator[tuple[int, int]]:
-        """Yields ranges of a bucket. A step's first ranges are small, so that sending starts soon."""
+        """Yields a bucket's ``(start, stop)`` slices. A step's first slices are small, so that sending starts soon."""
         bucket = self._buckets[place]
         start, size = bucket.start, _FIRST_BYTES // self._sent[bucket.vector].element_size()
         while place == 0 and start + 2 * size < bucket.stop:

@@ -21,11 +21,12 @@ def by_host(
     slots: Sequence[Slot],
     number: int,
 ) -> Sources:
-    """Returns the gradients to average in step ``number``, with their weights and clipping factors.
+    """Returns the gradients to average in step ``number``, with their coefficients and clipping factors.
 
     If a host has averaged the gradients of its workers, the average replaces them.
     """
-    # rank whose buffer has an average -> indices in ``counted`` of the workers in this average; None: no average
+    # Groups the workers (indices in ``counted``) by the rank whose buffer holds their averaged gradient. The key None
+    # has the workers whose gradients were not averaged.
     hosts: dict[int | None, list[int]] = {}
     for place, slot in enumerate(counted):
         hosts.setdefault(slot.lies_in(number), []).append(place)

@@ -1,7 +1,7 @@
 """Sends the sparse gradient rows of an embedding table to all hosts. Each host averages all rows itself.
 
 The batches of two hosts have few rows in common, so the average has nearly as many rows as all gradients together. If
-each host averaged a share, most rows would be sent twice.
+each host averaged one shard, most rows would be sent twice.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class TableParts:
         return count, as_bytes(room[: self._size_bytes(count, len(own.values))])
 
     def place(self, sender: int, said: reducer_shares.SentRows, size_bytes: int) -> memoryview | None:
-        """Returns the memory for a piece of another host's sparse gradient, or None if the piece is invalid."""
+        """Returns the memory for a chunk of another host's sparse gradient, or None if the chunk is invalid."""
         room, stop = self._rooms.get((sender, said.number % 2)), said.start + size_bytes
         if room is None or abs(said.count) > self._entry.rows:
             return None

@@ -15,8 +15,8 @@ from paceline.protocol.hosts.calls import Parameter, SharedOptimizer
 
 
 def make(asked: SharedOptimizer) -> tuple[optim.Optimizer, dict[int, str], set[int]]:
-    """Returns an optimizer like the worker's, ``id(parameter)`` -> name, and the ``id`` of each parameter with sparse
-    gradients. Raises ConfigError.
+    """Rebuilds a worker's optimizer. Also returns the parameters' names by ``id()``, and the ``id()`` of each parameter
+    with sparse gradients. Raises ConfigError.
 
     The new parameters are zeros, and the state tensors have no values. The worker's values are requested later.
     """

@@ -35,7 +35,7 @@ _GRACE_S = 2.0  # how long the script may continue after the run has ended, befo
 
 
 class NotLetIn(Exception):
-    """The coordinator has not noticed yet that this rank's earlier process is dead, so it refuses this one."""
+    """The coordinator has refused this process, since it believes that the rank's previous process is still alive."""
 
 
 class Line:
@@ -70,7 +70,7 @@ class Line:
 
     @contextmanager
     def kept(self) -> Iterator[None]:
-        """Context manager: ends the process if the link ends while the ``with`` block sends."""
+        """Context manager for sending: exits the process if the connection is lost inside the ``with`` block."""
         try:
             yield
         except LinkEnded as lost:

@@ -56,8 +56,7 @@ def next_event(mail: Mail, board: Board) -> Event | None:
 def tell_starter(descriptor: int, who: str, what: str) -> None:
     """Writes a status line to the process that starts workers.
 
-    ``who``: a worker's rank, or "s1" for server 1. ``what``: whether the proxy waits for it, has it connected, or has
-    given it up.
+    ``who``: a worker's rank, or "s1" for server 1. ``what``: its state (not connected yet, connected, or lost).
     """
     with suppress(BrokenPipeError):  # the process that reads this may have ended
         os.write(descriptor, f"{who} {what}\n".encode())
@@ -157,7 +156,7 @@ class ProxyConnection:
 
     @contextmanager
     def kept(self) -> Iterator[None]:
-        """Context manager: raises WorkersLost if the link ends while the ``with`` block sends."""
+        """Context manager for sending: raises WorkersLost if the connection is lost inside the ``with`` block."""
         try:
             yield
         except LinkEnded as lost:

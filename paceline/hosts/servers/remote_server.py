@@ -224,7 +224,7 @@ class RemoteServer:
                         send_parameters(self._coordinator, index, exchange.memory, exchange.spec.table, one)
                     if state:
                         send_state(self._coordinator, index, exchange.memory, one)
-                # The parameters must arrive before the reply: after it, the next step may overwrite them.
+                # Waits until the parameters have arrived. Once the reply is sent, the next step may overwrite them.
                 self._coordinator.flush()
                 self._coordinator.send(server_ranges.Fetched(index, number))
             case RunEnded(reason=reason):

@@ -114,7 +114,7 @@ class _Proxy:
         self._failure: PacelineError | None = None
 
     def waits_for(self) -> int:
-        """Returns this proxy's wait state for deadlock detection, which ignores it while the remote server computes."""
+        """Returns this proxy's state for deadlock detection. Waiting for a busy remote server is not a deadlock."""
         return AWAITS_ITS_WORKER if any(one.is_busy for one in self._served.values()) else AWAITS_OTHERS
 
     def await_server(self, starter: int) -> tuple[Link, server_ranges.ServerAddress]:

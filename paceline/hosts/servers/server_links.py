@@ -34,7 +34,7 @@ from paceline.protocol.hosts.link_session import InvalidMessage
 
 _CONNECT_S = 30.0
 _MOST_AHEAD = 2**10  # the most steps that a server can be ahead of this worker
-_MOST_KEPT = 2**16  # the most entries that servers' messages may add to this worker's tables; more are an error
+_MOST_KEPT = 2**16  # size limit of the dicts and lists that servers' messages fill; exceeding it is an error
 
 
 class ServerLinks:

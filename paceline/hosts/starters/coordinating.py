@@ -128,9 +128,9 @@ class Coordination:
                 news += "s" * (run.workers != 1)
 
     def _on(self, machines: Collection[int]) -> Coordination:
-        """Returns a copy in which only the workers on ``machines`` start, with the lowest ranks.
+        """Returns a copy of this object that starts only the workers on ``machines``, and gives them the lowest ranks.
 
-        If they are too few, the run waits for all workers.
+        If these workers are too few to train, the run waits for all workers instead.
         """
         there = [machine for machine in self.ranks if machine in machines]
         if len(there) < self.order.fewest:

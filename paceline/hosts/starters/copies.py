@@ -198,7 +198,7 @@ class Sender:
     def __init__(self, stream: IO[bytes], progress: CopyProgress) -> None:
         self._stream, self._progress = stream, progress
         self._packing_s = 0.02  # seconds to compress one chunk
-        # seconds to send one uncompressed chunk; a moving average, since buffers absorb some at once
+        # seconds to send one uncompressed chunk; a moving average, since buffering makes some writes instant
         self._sending_s = 0.0
 
     def send(self, pieces: Iterable[bytes]) -> None:

@@ -83,7 +83,7 @@ class Hand:
         self._control = ScaleSocket(self._folder)  # the socket on which ``paceline stop`` reaches this process
         self._links = HandLinks(order, _own_address(order), lambda event: self._steps.put(partial(self._heard, event)))
         self._order = order
-        # The coordinator that this agent follows, and whether it is heard from. The thread for file copies reads both.
+        # Which coordinator is the current one, and whether its heartbeats arrive. The file-copy thread reads both.
         self._obeyed, self._hears = self._rules.term.coordinator, False
         self._copies: Link | None = None  # the connection on which the coordinator's machine sends the run's files
         # True while this machine's old coordinator, which has stepped down, may still be running
@@ -335,7 +335,8 @@ class Hand:
 def _own_address(order: Order) -> tuple[str, int]:
     """Returns the address and port at which this agent listens.
 
-    Reuses those of this machine's earlier agent; else takes the interface that reaches the run's first machine.
+    Reuses the address of this machine's previous agent process, if any. Otherwise picks the network interface that
+    reaches the run's first machine.
     """
     first, job = order.addresses[0], decode_job(order.job)
     assert first is not None

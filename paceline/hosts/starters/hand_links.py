@@ -79,7 +79,7 @@ class HandLinks:
             self.addresses[machine] = self.addresses[machine] or address
 
     def lacks_link(self, machine: int, other: int) -> bool:
-        """Returns True once, when ``machine`` has had no link to ``other`` for 30 s. Call this once a second."""
+        """Returns True once per outage, when ``machine`` has had no link to ``other`` for 30 s. Call every second."""
         is_missing = other not in self._linked.get(machine, (other,))
         self._missing[machine, other] = self._missing[machine, other] + 1 if is_missing else 0
         return self._missing[machine, other] == _MISSING_TICKS

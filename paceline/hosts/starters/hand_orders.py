@@ -100,7 +100,10 @@ class Over(msgspec.Struct, frozen=True, tag=2):
 
 
 class TrainedSoFar(msgspec.Struct, frozen=True, tag=3):
-    """The run's progress, sent by the coordinator to its machine's agent. The first one starts the copying of files."""
+    """Reports the run's progress to the agent process on the coordinator's machine.
+
+    On the first report, the agent starts to copy the run's files to the other machines.
+    """
 
     step: int
     samples: int

@@ -42,7 +42,7 @@ from paceline.protocol.hosts.succession import LOST_TICKS
 Reach = Callable[[Order], subprocess.Popen[bytes]]  # a function that starts a machine's agent process over SSH
 _TURN_S = 0.5
 _AGAIN_S = 2.0  # pause before a worker or a machine's agent is started again
-_NOTICED_S = 4.0  # how long after the loss of an embedding server the loss of its machine may be noticed
+_NOTICED_S = 4.0  # after an embedding server is lost, how long to wait to learn whether its machine is lost too
 _BLOCKED_S = 600.0  # pause before retrying a worker that could not connect, as behind a firewall
 
 
@@ -248,7 +248,7 @@ class Hands(threading.Thread):
                 self._line.send(Start(self._ranks[rank], self._attempts[rank], self._task(rank)))
 
     def _failed(self, rank: int, over: Over) -> None:
-        """Handles the end of a worker that has not connected."""
+        """Handles a worker process that has exited without being connected to the coordinator."""
         # the worker has connected before, or its machine did not answer: try again
         if rank in self._known or over.code == NOT_REACHED:
             self.refusal = over.said.rpartition("\n")[2]

@@ -125,7 +125,7 @@ class HostCopy:
                 os.utime(new, ns=(time_ns, time_ns))
 
     def finish(self, order: dict[str, Any]) -> None:
-        """Creates the virtual environment, and symbolic links to this host's own data and files beside the script."""
+        """Creates the virtual environment. Symlinks this host's own data, and its files next to the script."""
         for folder in order["folders"]:
             self._place(folder + "/any")
             with suppress(OSError):  # most hosts do not have the script's folder at its original path

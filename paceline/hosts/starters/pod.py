@@ -1,4 +1,4 @@
-"""Runs torchrun in a pod of a TrainJob, and fails when the first pod was replaced, so that the container is restarted.
+"""Runs torchrun in a Kubeflow TrainJob pod. Fails if the job's first pod is replaced, so that the container restarts.
 
 The first pod serves torch's store. If its node is lost, no connection is closed, and torchrun in the other pods waits
 for the store until TCP gives up, by default after 15 minutes. The new first pod has the same name and a new address.

@@ -67,7 +67,7 @@ class Actor:
         program, there = msgspec.json.decode(task, type=ActorTask), (folder, os.getcwd())
         if program.script == MODULE:
             package = program.args[0].partition(".")[0]
-            # A package in neither the driver's nor this node's working directory is taken for an installed one.
+            # If neither the driver's nor this node's working directory has the package, assume that it is installed.
             folders = [place for place in there if any(Path(place).glob(f"{package}*"))] or [os.getcwd()]
         else:
             folders = [place for place in there if (Path(place) / program.script).exists()]
@@ -299,7 +299,7 @@ class Actors(threading.Thread):
 
 def serve_store(host: str) -> Any:
     """Serves a torch TCPStore, through which the run's processes find each other."""
-    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # torch warns of addresses that have no name
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # else torch warns about IP addresses without a hostname
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
     sock = hold(host)

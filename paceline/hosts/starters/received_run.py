@@ -127,8 +127,10 @@ def _write(path: Path, pieces: Iterable[bytes | memoryview]) -> None:
 
 
 def _commit(run: RunContents, arriving: Path, directory: Path, script: Path) -> None:
-    """Checks what has arrived, then moves it into ``directory``. The checkpoint is last: the files of a run may be
-    ahead of its checkpoint, but not behind."""
+    """Verifies the received files, then moves them into ``directory``.
+
+    The checkpoint is moved last, since a run's other files may be newer than its checkpoint, but never older.
+    """
     checkpoint = arriving / "checkpoints" / run.checkpoint if run.checkpoint else None
     if checkpoint is not None:
         Checkpoints(arriving).load(checkpoint)

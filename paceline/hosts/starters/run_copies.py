@@ -163,7 +163,8 @@ class CopySender(threading.Thread):
                     self._send(one, file, None, sizes[one], is_of_checkpoint=True)
             self.link.send(Complete(step, self._samples_at(step)))
             self.link.flush()
-            # Uses the faster of the last two transfers, or a short network outage would delay the next copy twentyfold.
+            # The pause until the next copy is proportional to the transfer time. Use the faster of the last two
+            # transfers, so that one network outage does not cause a long pause.
             before_s, self._took_s = self._took_s, time.monotonic() - began_s
             self._due_s = began_s + min(before_s, self._took_s) / _SHARE
         self._checkpoint = name

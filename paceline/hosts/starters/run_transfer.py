@@ -3,8 +3,8 @@
     sender:   RunContents   FilePiece   FilePiece  ...       Sent
     receiver:              Next        Next        ...  Next       Stored
 
-The two sides take turns, so a slow disk holds up the sender and fills no memory. In its turn either side may send
-Refusal, after which the link can be used again. Every wait has a time limit.
+The two sides take turns, so a slow disk slows the sender down, and no data piles up in memory. In its turn either side
+may send Refusal, after which the link can be used again. Every wait has a time limit.
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ def find_places(
     folder, places, warnings = os.getcwd(), dict[str, HostPlace](), list[str]()
     with ThreadPoolExecutor(max(len(hosts), 1)) as threads, CopyProgress(say) as progress:
         reports = dict(zip(hosts, threads.map(lambda host: ask(host, [sys.executable], needs), hosts), strict=True))
-        # hosts that need a copy; under True those that also need Python and packages, under False only the script
+        # Hosts that need files copied. Key True: Python, packages and the script. Key False: only the script.
         lacking = dict[bool, list[str]]({True: [], False: []})
         for host, there in reports.items():
             if there is None or not ssh_hosts.has_packages(here, there):

@@ -118,8 +118,11 @@ class TorchrunCoordinator(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def lives(self) -> bool:
-        """True if this coordinator still runs. Also True after a successful run if its host has no workers: the host's
-        ranks must then exit, and not start another run."""
+        """True if this coordinator is still running.
+
+        Also True after a successful run if the coordinator's host has no workers. The ranks on that host must then exit
+        instead of starting another run.
+        """
         if self.failure is not None:
             return False
         if self.node != this_host():

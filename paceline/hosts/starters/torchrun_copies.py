@@ -68,11 +68,11 @@ class OtherNodes:
 
 
 def fetch_newest(nodes: OtherNodes, place: Place, progress: Callable[[], None]) -> Path | SavedRun | None:
-    """Finds the newest intact checkpoint of the script's newest run among all nodes, and fetches it with its run.
+    """Finds the script's newest run on any node. Fetches the run's files and its newest intact checkpoint.
 
-    Returns the directory of the fetched run. If another node has the run as done, returns that run's description.
-    Returns None if no other node has anything newer. Calls ``progress`` while data arrives. Raises HostError,
-    ConfigError, UsageError.
+    Returns the directory of the fetched run. If another node reports that the run has finished, returns that run's
+    description. Returns None if no other node has anything newer. Calls ``progress`` while data arrives. Raises
+    HostError, ConfigError, UsageError.
     """
     if missing := nodes.await_all(CONNECT_S):
         what = f"{missing} of the other nodes did not say within {CONNECT_S:g} s which checkpoints they have"

@@ -60,8 +60,8 @@ class Node:
         self._thread.start()
 
     def await_last_copy(self) -> None:
-        """Waits until the coordinator has closed the link, or has sent nothing for _LAST_COPY_S. The last checkpoint
-        is written after the workers have ended, and the scheduler may end a node as soon as its processes have."""
+        """Waits until the coordinator has closed the link, or has sent nothing for _LAST_COPY_S. The last checkpoint is
+        written after the workers have ended, and the scheduler may end a node as soon as its processes have exited."""
         if os.getpid() != self._pid:
             return  # a child process that the script has forked
         self._is_leaving, until_s = True, time.monotonic() + _LAST_COPY_S

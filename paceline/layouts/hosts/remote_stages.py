@@ -105,7 +105,8 @@ class RemoteStages:
 
     def norm_of_stages(self, chosen: bytes, order: float, averaged: dict[int, float]) -> float:
         """Returns the norm of the stages' averaged gradients. All workers in ``averaged`` must call this. ``chosen``:
-        one byte for each parameter, 1 to include its gradient. ``averaged``: worker -> weight of its gradient."""
+        one byte for each parameter, 1 to include its gradient. ``averaged``: worker's rank -> its gradient's factor in
+        the weighted average."""
         self._send_own()
         told, _ = self.ask(stage_commands.NORM, Norm(order, chosen, averaged))
         total = msgpack.decode(told, type=Norm).total
@@ -116,7 +117,8 @@ class RemoteStages:
 
     def step_stages(self, index: int, optimizer: optim.Optimizer, averaged: dict[int, float]) -> None:
         """Makes the stages do a step of ``optimizer`` on their parameters. ``index``: the optimizer's position among
-        those that the script has wrapped. ``averaged``: worker's rank -> weight of its gradient in the average."""
+        those that the script has wrapped. ``averaged``: worker's rank -> its gradient's factor in the weighted
+        average."""
         self._send_own()
         mask = bytes(parameter.grad is not None for parameter in self.parameters)
         self.ask(stage_commands.STEP, stage_commands.StageStep(index, optimizers.settings(optimizer), mask, averaged))

@@ -2,7 +2,7 @@
 
 Worker 0's stage is the parameter server for these layers. The stages of the other workers, its *siblings*, send it
 their gradients. The server does the optimizer step, and sends the new parameters to all siblings. The workers decide
-whose gradients are averaged, and with which weights (``averaged``).
+whose gradients are averaged, and how each gradient is weighted.
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ class StageServer:
         part = self._answer(asked, mean(gradients, asked.averaged))
         steps = isinstance(asked, StageStep)
         if steps:
-            # Updates the stages of workers that sent no gradient first. The answers below unblock the other workers,
-            # and by then all stages must have the new parameters.
+            # First sends the new parameters to the stages that contributed no gradient. The answers below unblock the
+            # other workers, and by then all stages must have the new parameters.
             self._send_values([worker for worker in self._by_worker if worker not in siblings])
         for worker in siblings:
             self._by_worker[worker].send(_note(_VALUES, part), self._values() if steps else [])

@@ -13,7 +13,7 @@ import msgspec
 from paceline.layouts.layers import LayerCall
 
 LAYERS = "layers"  # the first command: tells the stages which layers to compute
-NORM = "norm"  # asks for the norm of the gradients; each stage adds its part
+NORM = "norm"  # requests the gradient norm; each stage adds the contribution of its own parameters
 STEP = "step"  # makes all stages do an optimizer step
 SHARE = "share"  # copies the parameters of worker 0's stages to the stages of all other workers
 DONE = "done"  # marks a command as answered; later stages only forward the message to the worker
@@ -32,4 +32,4 @@ class StageStep(msgspec.Struct, frozen=True):
     optimizer: int  # index of the optimizer, in the order in which the script wrapped them
     settings: list[dict[str, Any]]
     chosen: bytes  # one byte for each parameter of the stages, 1 if it has a gradient
-    averaged: dict[int, float]  # worker -> weight of its gradient in the average
+    averaged: dict[int, float]  # worker's rank -> the factor of its gradient in the weighted average

@@ -116,7 +116,8 @@ class Stages(_Wrapped):
             spread(model, self._place.stages, self._place.parts, tell, hosts=self)
 
     def concern(self, item: Any) -> bool:
-        """True if the first batch may move parameters of this model or optimizer to a stage."""
+        """True if ``item``, a model or optimizer, has parameters that may still move to a pipeline stage. They move
+        when the script runs its first batch."""
         if self._model is None or self._remote is not None:
             return False
         if isinstance(item, optim.Optimizer):
@@ -172,7 +173,7 @@ class Averages(Protocol):
 
     @property
     def averaged(self) -> dict[int, float]:
-        """The weight of each worker's gradient in the newest average: worker -> weight."""
+        """Maps each worker's rank to the factor of its gradient in the latest weighted average."""
 
 
 class _Clipped:
@@ -184,7 +185,7 @@ class _Clipped:
 
     def norm(self, exchange: Any, chosen: bytes, order: float) -> float:
         """Returns the norm of the stages' averaged gradients. The caller must first compute the gradient norm of the
-        worker's local parameters, because that call fixes which workers are in the average."""
+        worker's local parameters, because that call decides which workers' gradients are averaged."""
         return self._stages.norm_of_stages(chosen, order, self._worker.averaged)
 
     def clipped(self, exchange: Any, factor: torch.Tensor) -> None:
@@ -209,7 +210,8 @@ class StageScript(_Wrapped):
         self._lines = door.lines(_find(place, place.worker, range(1, place.stages)), server)
 
     def wrap(self, objects: Sequence[Any]) -> None:
-        """Makes the first call of the largest model end the script. This process then computes its stage's layers."""
+        """Patches the largest model in ``objects``: its first call never returns to the script, but computes this
+        pipeline stage's layers until the worker ends."""
         from paceline.layouts.spread import instead
 
         if (model := self._note(objects)) is not None:

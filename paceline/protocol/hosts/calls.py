@@ -46,11 +46,12 @@ class SharedOptimizer(msgspec.Struct, frozen=True, array_like=True):
     parameters: list[Parameter]
     state: Any  # the optimizer's state without its tensors
     spec: bytes  # describes the parameters and the optimizer; must be equal on all workers
-    memory: str = OWN  # where the worker keeps its parameters: OWN, COORDINATOR, ... of ``mirrors.py``
+    memory: str = OWN  # where the worker keeps its parameters: one of the constants in ``mirrors.py``
     members: Sequence[Number] = ()  # ranks of this host's workers, if the host averages their gradients before sending
     # Ranks of all workers whose gradients are all-reduced between hosts; empty if the coordinator averages them.
     crew: Sequence[Number] = ()
-    # index of the earlier optimizer that this one replaces, if the script has wrapped it again with other parameters
+    # Set if the script has wrapped an optimizer again with other parameters: the index of the earlier wrapped
+    # optimizer.
     replaces: Number | None = None
     mark: Number = 0  # hash of the parameters of a joining worker, whose script may have loaded its own checkpoint
     # True if the worker's machine can take over as coordinator, and so needs checkpoint metadata with each step
@@ -105,8 +106,8 @@ class ProxyNotes(Protocol):
         self, exchange: Number, void: bool, bad: Number | None = None, brings: bool = False, mask: bytes = b""
     ) -> None:
         """Reports an optimizer step that changed only this worker's parameters. ``bad``: index of a parameter whose
-        gradient was not finite. ``brings``: True if the worker has also sent the result of its local steps, for the
-        parameters in ``mask``."""
+        gradient was not finite. ``brings``: True if the worker has also sent the combined update of its local steps,
+        for the parameters selected by ``mask``."""
 
     def dropped(self, index: Number, in_hand: bool) -> None:
         """Reports that the script has zeroed the gradients of optimizer ``index`` without a step. ``in_hand``: True if
@@ -159,19 +160,19 @@ class ProxyCalls(ProxyNotes, Protocol):
         The arguments are as in ``step_optimizer``. The models' buffers are sent both ways, as for ``claim_batch``."""
 
     def edit(self, exchange: Number, edits: bytes) -> None:
-        """At the end of an epoch, sends parameters that the script has changed itself since the last step, for workers
-        that have missed this step. ``edits``: as in ``step_optimizer``."""
+        """Called at the end of an epoch. Sends the parameters that the script has modified in place since the last
+        step, for workers that missed that step. ``edits``: a mask of these parameters."""
 
     def meet(self, settings: dict[Number, bytes]) -> None:
-        """Makes the proxy run the worker's queued calls now. ``settings``: optimizer -> its changed hyper-parameters,
-        after local steps. Only with ``settings`` does the worker get new parameters."""
+        """Makes the proxy run the worker's queued calls now. ``settings``: optimizer index -> hyper-parameters that
+        have changed during local steps. The worker receives new parameters only if ``settings`` is not empty."""
 
     def norm(self, exchange: Number, pushed: Pushed, chosen: bytes, order: float) -> float:
         """Returns the norm of the averaged gradients. ``chosen``: a byte for each parameter, 1 to include it."""
 
     def load_checkpoint(self, exchange: Number, parameters: bool, state: Any, undone: Number = 0) -> None:
         """Sends all workers the parameters or the optimizer state of a checkpoint that the script has loaded.
-        ``undone``: how many times the script has loaded weights only temporarily before, as for an evaluation."""
+        ``undone``: how many earlier loads were only temporary, for example to evaluate other weights."""
 
     def show_state(self, exchange: Number) -> Any:
         """Sends the worker the tensors of the optimizer's state. Returns the rest of the state (params/packing.py)."""
@@ -193,7 +194,8 @@ class ProxyCalls(ProxyNotes, Protocol):
         their values before this call."""
 
     def wrap_store(self, asked: SharedOptimizer) -> Number:
-        """Creates a ``run.store`` with the tensors that the optimizer ``asked`` updates. Returns the store's index."""
+        """Creates a ``run.store`` that holds the parameters of the optimizer described by ``asked``. Returns the
+        store's index."""
 
     def push_store(self, store: Number, pushed: dict[Number, Number], settings: bytes) -> None:
         """Applies gradients to a ``run.store``. ``pushed``: tensor -> its number of sparse dimensions, 0 for a dense

@@ -31,7 +31,7 @@ class HostSlot(Protocol):
 
 
 _WORKERS = 2**16  # larger than any rank, so that one integer can store a version and a rank
-# a worker publishes this in ``offered`` when it stops averaging gradients with its host's workers for good
+# status that a worker publishes when it permanently stops averaging gradients with the other workers of its host
 LEAVES = 2**62
 
 
@@ -108,7 +108,8 @@ class PushColumns(Protocol):
 
 
 def awaits(worker: int, me: int, number: int, columns: PushColumns) -> bool:
-    """True if ``worker`` waits for worker ``me`` in step ``number``. Gradients offered for averaging count as sent."""
+    """True if ``worker`` waits for worker ``me`` in step ``number``. A gradient that is ready to be averaged on its
+    host counts as sent."""
     offered, since = columns.offered, columns.since
     pushed = [
         number if since[one] <= number and comes_to(number, one, offered) else last
@@ -125,9 +126,9 @@ def version(number: int, loads: int) -> int:
     return number + loads + 1
 
 
-# The functions below encode in one integer the last version of the parameters that was sent to a host and, until it has
-# arrived, the worker that receives it. The coordinator sends the next version only after the arrival: it may use
-# another worker's connection, so two versions could arrive in the wrong order.
+# The functions below encode two things in one integer: the last parameter version sent to a host, and, while it is in
+# transit, the worker that receives it. The coordinator sends the next version only after this one has arrived.
+# Otherwise two versions, sent over different workers' connections, could arrive out of order.
 
 
 def sent(version: int, worker: int) -> int:

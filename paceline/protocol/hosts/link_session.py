@@ -141,7 +141,8 @@ class Incoming:
         self._owed_bytes += size_bytes
 
     def repeated(self) -> None:
-        """Makes an acknowledgement due after a repeated message, since the first acknowledgement may be lost."""
+        """Records that a duplicate message has arrived. It must be acknowledged again: the first acknowledgement may be
+        lost."""
         self._told = min(self._told, self.received - 1)
 
     def owes_much(self, limit_bytes: int, limit_messages: int) -> bool:
@@ -155,7 +156,8 @@ class Incoming:
         return self.received
 
     def resume(self) -> None:
-        """Makes an acknowledgement due on a new connection, since earlier ones may be lost."""
+        """Records that received messages must be acknowledged again after a reconnect: earlier acknowledgements may be
+        lost."""
         self._told, self._owed_bytes = -1, 0
 
 

@@ -88,8 +88,9 @@ class Close(OfExchange, frozen=True, tag=67):
 
 
 class Brought(msgspec.Struct, frozen=True, array_like=True):
-    """Announces that the coordinator has sent a host new parameters: those after step ``number`` and ``loads`` loaded
-    checkpoints. ``comes``: True if they were sent to this worker, False if to another worker of the same host.
+    """Announces that the coordinator has sent new parameters to a host. ``number`` (the step) and ``loads`` (the count
+    of loaded checkpoints) identify their version. ``comes``: True if they went to this worker, False if to another
+    worker of the same host.
 
     A host with one worker (REDUCER) always receives the parameters. There ``comes`` is True if the optimizer's state
     was sent too. Without this state, the next step has no all-reduce between hosts.

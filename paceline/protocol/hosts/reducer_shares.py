@@ -117,10 +117,10 @@ class ArrivedGradients:
         self.shares: tuple[float, ...] = (1 / len(members),) * len(members)
         # host -> block of gradients -> the last step for which it has arrived
         self._parts = {member: dict.fromkeys(cells, 0) for member in members}
-        # Three dicts: host -> the last step for which it has sent the message Given, the message Averaged, any message.
+        # For each host, the last step for which it has sent: its final gradients, its final averages, any message.
         self._given, self._averaged, self._latest = (dict.fromkeys(members, 0) for _ in range(3))
         self._off: set[int] = set()  # steps whose average will not be used
-        self._settled = 0  # the last step for which the hosts' weights in the average are final
+        self._settled = 0  # the last step for which each host's factor in the weighted average is final
         self._come = dict.fromkeys(cells, 0)  # block of gradients -> how many hosts have sent it in this step
         self._changes = dict.fromkeys(cells, 0)  # block of gradients -> how many times any host has sent it
         self._ready: deque[int] = deque()  # blocks of gradients that all hosts have sent, to be averaged
@@ -221,7 +221,7 @@ class ArrivedGradients:
 
     @property
     def has_counted(self) -> bool:
-        """True if the average of the current step is complete, and the step uses it."""
+        """True if the current step's averaged gradient is complete and has not been discarded."""
         return self.is_whole(self.number) and not self.is_off(self.number)
 
     def is_off(self, number: int) -> bool:

@@ -184,7 +184,8 @@ class IdleReport(RemoteMessage, frozen=True, tag=64):
 class Terminated(RemoteMessage, frozen=True, tag=68):
     """The worker's process got a SIGTERM, so all workers should stop after the same step and save a checkpoint."""
 
-    comes_again: bool  # torchrun may restart the process. If another worker is missing too, training does not stop.
+    # True if torchrun may restart the process. In that case training does not stop if another worker is missing too.
+    comes_again: bool
 
 
 FromWorker: TypeAlias = Ask | Took | Shown | Printed | IdleReport | Terminated

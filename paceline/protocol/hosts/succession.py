@@ -24,18 +24,18 @@ from paceline.protocol.messages import Number
 
 LOST_TICKS = 20  # a machine counts as lost after this many heartbeat intervals without a heartbeat
 WAIT_TICKS = 600  # a machine's agent process exits after this many heartbeat intervals without a coordinator
-# replaces WAIT_TICKS if no machine may take over as coordinator, or if the agent has never heard from a coordinator
+# The same limit as WAIT_TICKS, used if no machine may take over as coordinator, or if no coordinator was ever reached.
 SHORT_WAIT_TICKS = 20
 NO_COPY = -1
 
 
 class Term(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """A term of the leader election: says which machine coordinates the run. ``number`` grows with each takeover, and
-    when a leader must win over machines whose own leader has stepped down."""
+    """A term of the leader election: says which machine coordinates the run. ``number`` grows when a machine takes
+    over, and when a leader adopts machines whose own leader has stepped down."""
 
     number: Number = 0
     leader: Number = 0  # index of the machine that runs the coordinator
-    since: Number = 0  # the term number at which this coordinator started
+    since: Number = 0  # the election term in which this coordinator started
 
     @property
     def coordinator(self) -> tuple[int, int]:
@@ -68,7 +68,7 @@ class Succession:
         self._me, self._workers, self._fewest = me, workers, fewest
         self.term, self.leads = Term(), leads
         self.samples = 0
-        self.winner: int | None = None  # the machine in whose favour this machine last stepped down as leader
+        self.winner: int | None = None  # the rival leader's machine, if this machine has stepped down as leader
         self.saved = 0 if leads else NO_COPY  # trained samples in this machine's checkpoint; the caller sets it
         self.is_free = True  # False while another coordinator has locked this machine's checkpoint; the caller sets it
         self.stops = self._has_ended = self._gives_up = False
@@ -99,8 +99,8 @@ class Succession:
 
     @property
     def part(self) -> list[int]:
-        """The machines with which a new coordinator can start here: this one, then all reachable ones without a
-        leader."""
+        """The machines that a new coordinator on this machine could use: this one first, then all reachable ones
+        without a leader."""
         return [self._me, *sorted(other for other, beat in self._beats.items() if not beat.hears)]
 
     @property
@@ -140,9 +140,9 @@ class Succession:
             self.term, self.leads, self.samples = Term(number, self._me, number), True, self.saved
 
     def trained(self, samples: int) -> None:
-        """Records how many samples this machine's coordinator has trained on. The count is frozen while another leader
-        is reachable. Otherwise each leader might always be ahead of the other's last heartbeat, and neither would step
-        down."""
+        """Records how many samples this machine's coordinator has trained on. Of two rival leaders, the one with fewer
+        samples steps down. So the count is frozen while a rival is reachable: otherwise each could stay ahead of the
+        other's last reported count."""
         if self.leads and not any(beat.leads for beat in self._beats.values()):
             self.samples = max(self.samples, samples)
 
