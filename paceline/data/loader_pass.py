@@ -165,7 +165,7 @@ class WorkerLoader(ABC):
     """Yields one worker's batches of a loader. Each iteration is an epoch or an evaluation."""
 
     seen: Callable[[Any], Any] | None = None  # optional hook that may replace each batch before the script gets it
-    # Prefetch hook, called with each batch before ``seen``; if possible, one batch before the script gets it. The
+    # Prefetch hook, called with each batch; if possible, one iteration before the script gets that batch. The
     # script may never get that batch: after a ``break``, or if another worker steals it.
     coming: Callable[[Any], None] | None = None
     # True if the loader may be read one batch ahead, to call the prefetch hook early. This never applies to dummy or

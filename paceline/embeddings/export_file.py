@@ -6,7 +6,7 @@
     users.last_step  int64 [n]     the table's last step that has used the row
     users.last_time  float64 [n]   the time of that step, in seconds since 1970
     users.index      [2n + 1]      see export_index.py
-    users.rare       [width]       with ``admit``: the vector of all ids without a row
+    users.rare       [width]       with ``admit``: the embedding that all ids without a row share
     top.0.weight                   the model's other parameters and buffers
 
 A table that is exported alone has no prefix. The metadata ``paceline`` is an ``ExportContents`` in JSON.

@@ -50,8 +50,8 @@ class ForkedStages:
         return self.running.pids if self.running is not None else ()
 
     def stages_for_batch(self, *, anew: bool = False) -> tuple[RunningStages | None, str]:
-        """Returns the stage processes for the next batch, and the name of a value that the layers read and the script
-        has changed ("" if there is none).
+        """Returns the stage processes for the next batch, and a name: that of a variable which the layers use, if the
+        script has changed one; else "".
 
         Forks new processes if none are running, if ``anew``, or if such a value (a global variable, for example) has
         changed. The old processes end once no batch needs them for its backward pass. If the layers read an outside

@@ -27,8 +27,8 @@ def words_of_shares(workers: int) -> int:
 class Shares:
     """Records how each epoch's batches are divided among workers. Write only while holding the run's lock.
 
-    ``outs`` has an integer for each lost worker: the last division that included it, and how many of its batches in
-    that division were trained on.
+    For each lost worker, ``outs`` packs two numbers into one integer: the last assignment of batches that included the
+    worker, and how many of those batches were trained on.
     """
 
     def __init__(self, deals: Watched, lost: Watched, shares: Watched, outs: Watched, workers: int) -> None:

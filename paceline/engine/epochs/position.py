@@ -140,7 +140,7 @@ def trained_before(state: Mapping[str, Any], job: Job) -> tuple[tuple[TrainedBat
         word = "without" if job.split_batches else "with"
         raise ConfigError(
             f"this run is in the middle of an epoch that began {word} --split-batches",
-            why="its batches cannot be divided otherwise before the next epoch",
+            why="its batches cannot be divided in another way before the next epoch",
             fix=f"paceline resume {word} --split-batches",
         )
     per_step = state.get("per_step")

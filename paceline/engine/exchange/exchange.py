@@ -344,7 +344,7 @@ class Exchange(ScriptOptimizer):
             self._context.channel.send(messages.Alarm(text))
 
     def refresh(self, others: Iterable[int] = ()) -> None:
-        """Copies the newest parameters to the script's. Do not call it while local steps have unsent results.
+        """Copies the newest parameters into the script's model. Do not call it while local steps have unsent results.
 
         ``others``: workers that have finished the same epoch. If this worker missed the epoch's last step, also copies
         the parameter changes that the other workers' scripts made after that step.

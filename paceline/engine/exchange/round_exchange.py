@@ -333,8 +333,8 @@ class Rounds(Meeting):
         return self.checked(close_round(number, memory.asked, self._board, memory.since, memory.asked, round_))
 
     def checked(self, answer: T) -> T:
-        """Returns ``answer``, or raises ConfigError if it means a deadlock: this worker waits for another one, which
-        waits for this worker at another optimizer's step or norm."""
+        """Returns ``answer``, or raises ConfigError if it means a deadlock: this worker waits for a second worker,
+        which waits for the first in ``step()`` or ``clip_grad_norm_`` of a different optimizer."""
         if isinstance(answer, Waiting) and answer.on < len(self._memory.pushed):
             # Workers that joined at different steps are not deadlocked: the newer one skips a step (``_missed``).
             since = self._memory.since

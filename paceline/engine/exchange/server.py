@@ -46,7 +46,7 @@ class Served:
         return self.memory.applied[part]
 
     def owes_first(self) -> bool:
-        """True if a server on another host needs a loaded checkpoint, or must send its values, before the next step."""
+        """True if a remote server must first get the weights that the script has loaded, or send its own parameters."""
         return False
 
     def pay(self) -> None:

@@ -248,7 +248,7 @@ class Hands(threading.Thread):
                 self._line.send(Start(self._ranks[rank], self._attempts[rank], self._task(rank)))
 
     def _failed(self, rank: int, over: Over) -> None:
-        """Handles a worker process that has exited without being connected to the coordinator."""
+        """Handles a worker process that has exited before it connected to the coordinator."""
         # the worker has connected before, or its machine did not answer: try again
         if rank in self._known or over.code == NOT_REACHED:
             self.refusal = over.said.rpartition("\n")[2]

@@ -1,7 +1,7 @@
 """Starts a Ray actor for each process that the coordinator waits for: a worker, a stage of a worker, or a server. The
 actor starts the process on its node.
 
-    proxies --report: "1 waits"--> Actors --> an actor, where there is room (ray_nodes.py) --> ray_process.py
+    a rank has no process --> ``Actors`` --> an actor on a node with free resources (ray_nodes.py) --> ray_process.py
 """
 
 from __future__ import annotations
