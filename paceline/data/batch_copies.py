@@ -12,7 +12,8 @@ from torch.utils.data import DataLoader, default_collate
 
 def may_reuse_buffers(loader: Any) -> bool:
     """True if a DataLoader runs a custom ``collate_fn`` in this process, which might reuse a batch's memory."""
-    return isinstance(loader, DataLoader) and not loader.num_workers and loader.collate_fn is not default_collate
+    collate = getattr(loader, "collate_fn", default_collate)  # a subclass may not call DataLoader.__init__
+    return isinstance(loader, DataLoader) and collate is not default_collate and not getattr(loader, "num_workers", 0)
 
 
 def copy_of(batch: Any) -> Any:

@@ -18,6 +18,7 @@ from paceline.embeddings.local_rows import LocalRows
 from paceline.embeddings.row_source import RowSource
 from paceline.embeddings.row_state_dicts import optimizer_state
 from paceline.embeddings.row_store import RowGradient, RowOptimizer, check_optimizer
+from paceline.params import kernels
 from paceline.params.table import WINDOW
 
 _seen: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()  # optimizers whose state_dict hooks are registered
@@ -40,6 +41,7 @@ class Window:
         self._version = -1  # torch's version counter of ``weight.grad`` after the last backward pass
         setattr(weight, WINDOW, weakref.ref(self))
         if not _hooks:
+            kernels.own_hooks.update([_before, _after])
             _hooks.extend([register_optimizer_step_pre_hook(_before), register_optimizer_step_post_hook(_after)])
 
     def add(self, ids: Tensor, values: Tensor, used: Tensor, counts: Tensor) -> None:

@@ -18,7 +18,7 @@ _DTYPES_OF_ROWS = (torch.float32, torch.float64)
 
 def are_watched() -> bool:
     """True if the script has registered global optimizer hooks, which run only if torch's ``step`` is called."""
-    return bool(_before_all) or any(hook not in own_hooks for hook in _after_all.values())
+    return not own_hooks.issuperset([*_before_all.values(), *_after_all.values()])
 
 
 def rate_of_rows(optimizer: optim.Optimizer) -> float | None:

@@ -367,6 +367,7 @@ class SimulatedExchange(Exchange):
     def __init__(self, context: Context, host: Host) -> None:
         self.parameter = Parameter()
         self.parameters: Any = [self.parameter]
+        self.with_windows = self.parameters
         self.optimizer: Any = SimpleNamespace(
             parameter=self.parameter, state={}, param_groups=[], register_state_dict_pre_hook=lambda _: None
         )
