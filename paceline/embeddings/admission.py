@@ -13,13 +13,11 @@ import msgspec
 import numpy as np
 
 from paceline.embeddings.row_records import damaged
-from paceline.embeddings.table_spec import MAX_DISTINCT_IDS, SHARDS, Array, TableSpec, mixed, shards
+from paceline.embeddings.table_spec import SHARDS, Array, TableSpec, mixed, shards
 
-EARLY_SHARE = 0.05  # a warning is shown if hash collisions give more than this fraction of new ids a row too early
 # With this many counters per id, hash collisions give 5 % of new ids a row too early: (1 - exp(-3 / 6.5)) ** 3.
 _COUNTERS_PER_ID = 6.5
 _LEAST_BITS, _MOST_BITS = 10, 21  # range of b, where each shard of the count-min sketch has 2^b counters
-_LEAST_IDS = 160_000  # number of distinct ids that the smallest sketch can count
 _SALT = np.uint64(0xA0761D6478BD642F)
 # An id's 64-bit hash is cut into three counter indices, which start at these bits. The bits are the same for all sketch
 # sizes, so a sketch can be merged into a larger one.
@@ -67,18 +65,6 @@ def early_share(sketch: Array, ids: Array, admit: int) -> float:
     parts = sketch.reshape(SHARDS, -1)
     sample = parts[shards(ids[: max(_SAMPLE // parts.shape[1], 1)]), :_SAMPLE]
     return (int(np.count_nonzero(sample >= admit - 1)) / max(sample.size, 1)) ** 3
-
-
-def early_warning(name: str, spec: TableSpec) -> tuple[str, str, str]:
-    """Returns the warning (what happened, why, fix) for a table that gives too many new ids a row too early."""
-    more = min(10 * max(spec.distinct_ids, _LEAST_IDS), MAX_DISTINCT_IDS)
-    return (
-        f"{name} admits more than {EARLY_SHARE:.0%} of new ids before they have occurred {spec.admit} times",
-        f"it has counted more distinct ids than its counters are made for (distinct_ids={spec.distinct_ids:_})",
-        f"create it with distinct_ids={more:_}, or the number that you expect, and train from the start"
-        if more > spec.distinct_ids
-        else "divide the ids among several Embeddings",
-    )
 
 
 def encode(sketch: Array) -> bytes:

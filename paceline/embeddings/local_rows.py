@@ -17,8 +17,9 @@ from paceline.embeddings.row_adagrad import RowAdagrad
 from paceline.embeddings.row_files import piece_rows
 from paceline.embeddings.row_records import COUNT, ID, LAST_STEP, VALUES, StateColumn, times, words
 from paceline.embeddings.row_store import RowGradient, RowOptimizer, RowSnapshot, RowStore
+from paceline.embeddings.row_warnings import WarnedOnce
 from paceline.embeddings.table_spec import Array, TableSpec
-from paceline.errors import ConfigError, warning
+from paceline.errors import ConfigError
 
 BY_ROW = ("ids", VALUES, "count", "last_step", "last_time")  # state_dict keys whose tensors have one entry per row
 
@@ -31,7 +32,7 @@ class LocalRows:
         self._optimizer: weakref.ref[optim.Optimizer] | None = None  # the optimizer whose state is stored with the rows
         # Optimizers that stepped these rows earlier; their state was dropped when another optimizer took over.
         self._before: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()
-        self._has_warned = False
+        self._warned = WarnedOnce()
 
     @property
     def spec(self) -> TableSpec:
@@ -68,11 +69,8 @@ class LocalRows:
 
     def step(self, gradient: RowGradient, optimizer: RowOptimizer) -> None:
         self.store.step(self.store.applied + 1, gradient, optimizer)
-        if self.store.early_share > admission.EARLY_SHARE and not self._has_warned:
-            self._has_warned = True
-            what, why, fix = admission.early_warning(f"Embedding({self.spec.width})", self.spec)
-            # Stacklevel points to the script's optimizer.step().
-            warnings.warn(warning(what, why=why, fix=fix).removeprefix("warning: "), stacklevel=4)
+        for text in self._warned.new(f"Embedding({self.spec.width})", self.store.warnings.values()):
+            warnings.warn(text.removeprefix("warning: "), stacklevel=4)  # points to the script's optimizer.step()
 
     def adopt_state(self, optimizer: optim.Optimizer, weight: Tensor) -> None:
         """Makes this optimizer the owner of the state stored with the rows. State that the script has loaded into

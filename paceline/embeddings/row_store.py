@@ -7,6 +7,7 @@ exactly once, even if the process is killed.
 from __future__ import annotations
 
 import time
+import weakref
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,7 +16,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from paceline.embeddings import admission, row_passes
+from paceline.embeddings import admission, row_passes, row_warnings
 from paceline.embeddings.row_gradient import RowGradient, mean_of
 from paceline.embeddings.row_records import (
     COUNT,
@@ -36,6 +37,7 @@ from paceline.embeddings.row_table import RowTable, check_fit
 from paceline.embeddings.row_updates import OPTIMIZERS, RowOptimizer, RowUpdate, check_optimizer
 from paceline.embeddings.table_spec import Array, TableSpec
 from paceline.errors import HostError
+from paceline.memory.machine_limits import cache_bytes
 from paceline.params.table import DTYPES
 
 __all__ = [
@@ -53,6 +55,9 @@ __all__ = [
 
 _SAMPLE = 512  # number of rows sampled to estimate which fraction of the table has expired
 _EXPIRED = 1 / 3  # once this fraction of the rows has expired, the table is compacted into a new file
+_index_bytes = weakref.WeakKeyDictionary[
+    RowTable, int
+]()  # for each table of this process, the memory that its index needs
 
 
 class RowStore:
@@ -68,7 +73,7 @@ class RowStore:
             with suppress(OSError):  # opening the first file reports the error
                 folder.mkdir(parents=True, exist_ok=True)
         self.table = RowTable(spec, folder)
-        self.early_share = 0.0  # estimated fraction of new ids that hash collisions give a row too early
+        self.warnings = dict[str, row_warnings.RowWarning]()  # the first warning of each kind, by its ``what``
         self._update: RowUpdate | None = None
         self._merged: set[bytes] = set()  # fingerprints of snapshots whose id counts were already merged
         self._sample_at = _SAMPLE  # the number of records at which the store next looks for expired ones
@@ -142,7 +147,8 @@ class RowStore:
         if head.spec.admit > 1:
             before, counters = admission.count(table.sketch, ids[is_new], counts[is_new], head.spec.admit)
             if len(before):
-                self.early_share = admission.early_share(table.sketch, ids[is_new], head.spec.admit)
+                share = admission.early_share(table.sketch, ids[is_new], head.spec.admit)
+                self._warn(row_warnings.of_admission(head.spec, share))
             counts, has_row = counts.copy(), ~is_new
             counts[is_new] += before
             has_row |= counts >= head.spec.admit
@@ -158,6 +164,16 @@ class RowStore:
         words(records)[:, LAST_STEP] = head.steps
         times(records)[:] = head.time_s
         table.commit(replace(table.state, head=head, applied=number), places, counters)
+        self._check_memory()
+
+    def _check_memory(self) -> None:
+        if _index_bytes.get(self.table) != (needed := self.table.coming_index_bytes):
+            _index_bytes[self.table] = needed
+            self._warn(row_warnings.of_indexes(sum(_index_bytes.values()), cache_bytes()))
+
+    def _warn(self, warning: row_warnings.RowWarning | None) -> None:
+        if warning is not None:
+            self.warnings.setdefault(warning.what, warning)
 
     def snapshot(self) -> RowSnapshot:
         """Returns the table as it is now, without copying rows. Steps may continue while the snapshot is read."""

@@ -14,7 +14,7 @@ index file takes effect when the valid slot names it. There is no fsync: the fil
 of the machine.
 
 The records may be much larger than memory. The index, 11 to 21 bytes a row, must fit with room to spare: new ids go to
-random pages of it, and building an index of 128 MB with 160 MB for all files did not finish within 100 s.
+random pages of it.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ _SLOT, _IS_COPYING, _IS_VALID = 1, 2, 4
 _SLOT_BYTES = 1 << 13
 _LEAST_ENTRIES = 1 << 11
 _FULL = 0.75  # load factor at which the hash index doubles in size
+_NEARLY_FULL = 0.6
 
 
 class TableState(msgspec.Struct, frozen=True):
@@ -82,6 +83,11 @@ class RowTable:
     @property
     def head(self) -> TableHead:
         return self.state.head
+
+    @property
+    def coming_index_bytes(self) -> int:
+        """The size of the index, or twice that if it is about to double."""
+        return self.state.entries * (16 if self.head.rows > _NEARLY_FULL * self.state.entries else 8)
 
     def locate(self, ids: Array) -> Array:
         """Returns the row number of each id, -1 for ids without a record."""

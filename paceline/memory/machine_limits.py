@@ -26,6 +26,16 @@ def usable_cores() -> int:
 
 def available_bytes() -> int:
     """Returns how much memory this process can still allocate."""
+    return _unused_bytes("inactive_file")
+
+
+def cache_bytes() -> int:
+    """Returns how much memory the kernel can use to cache this process's files, including what it caches already."""
+    return _unused_bytes("inactive_file", "active_file")
+
+
+def _unused_bytes(*caches: str) -> int:
+    """Returns the free memory. ``caches``: the parts of a cgroup's page cache that count as free."""
     free = 2**62
     for line in _read(_PROC / "meminfo").splitlines():
         if line.startswith("MemAvailable:"):
@@ -36,8 +46,8 @@ def available_bytes() -> int:
         if limit.strip().isdigit() and used.strip().isdigit():
             # The page cache counts as used, but the kernel frees it when memory is needed.
             stat = dict(line.split() for line in _read(group / "memory.stat").splitlines())
-            files = stat.get("total_inactive_file") or stat.get("inactive_file", "0")  # cgroup version 1 has both
-            free = min(free, int(limit) - int(used) + int(files))
+            files = sum(int(stat.get(f"total_{name}") or stat.get(name, "0")) for name in caches)  # version 1 has both
+            free = min(free, int(limit) - int(used) + files)
     return max(free, 0)
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 
 import msgspec
 
+from paceline.embeddings.row_warnings import RowWarning
 from paceline.embeddings.table_spec import TableSpec
 from paceline.paces import MAX_WORKERS
 from paceline.protocol.applied_steps import RecentSteps
@@ -84,7 +85,7 @@ class AnsweredRows(msgspec.Struct, frozen=True, array_like=True):
     changed: Bytes  # mask of the requested ids that are in ``values``; empty if the request was for all of them
     values: Bytes
     rare: Bytes  # mask of the returned ids that are still too rare to have a row; empty if ``admit`` <= 1
-    early_share: float = 0.0  # estimated fraction of new ids that hash collisions give a row too early
+    warnings: Sequence[RowWarning] = ()
 
 
 class RowsRead(RowMessage, frozen=True):

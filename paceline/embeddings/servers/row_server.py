@@ -170,7 +170,7 @@ class RowServer:
             mask, values, rare = store.read_changed(ids, wanted.since)
             changed = bytes_of(mask)
         mask_bytes = b"" if rare is None else bytes_of(rare)
-        return said.AnsweredRows(store.steps, changed, bytes_of(values), mask_bytes, store.early_share)
+        return said.AnsweredRows(store.steps, changed, bytes_of(values), mask_bytes, [*store.warnings.values()])
 
     # --- steps ---
 

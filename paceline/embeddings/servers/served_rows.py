@@ -16,12 +16,12 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 
-from paceline.embeddings import admission
+from paceline.embeddings.row_warnings import RowWarning, WarnedOnce
 from paceline.embeddings.servers import row_messages as said
 from paceline.embeddings.servers.row_arrays import bytes_of, tensor_of
 from paceline.embeddings.servers.row_client import Records, RowClient
 from paceline.embeddings.table_spec import TableSpec, owners
-from paceline.errors import ConfigError, HostError, PacelineError, warning
+from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.params.table import DTYPES
 from paceline.protocol.applied_steps import RecentSteps
 
@@ -45,7 +45,7 @@ class FetchedRows:
         self.rare = torch.empty(len(ids), dtype=torch.bool) if spec.admit > 1 else None
         # For each server, the table's step count when these rows were read; None before the first read.
         self.steps: list[int | None] = [None] * servers
-        self.early_share = 0.0  # highest fraction of new ids that get a row too early, as reported by any server
+        self.warnings = list[RowWarning]()  # from all servers
         self._asked = [bytes_of(ids if isinstance(own, slice) else ids.index_select(0, own)) for own in self.places]
 
     def wanted(self, table: int, server: int) -> said.WantedRows:
@@ -60,7 +60,8 @@ class FetchedRows:
         _put(self.values, places, tensor_of(found.values, self.values.dtype, count, self.values.shape[1]))
         if self.rare is not None:
             _put(self.rare, places, tensor_of(found.rare, torch.bool, count))
-        self.steps[server], self.early_share = found.steps, max(self.early_share, found.early_share)
+        self.steps[server] = found.steps
+        self.warnings += found.warnings
 
     def copy_of(self, ids: Tensor) -> tuple[Tensor, Tensor | None] | None:
         """Returns copies of the values of ``ids`` and of the mask of ids without a row; None if any id was not
@@ -90,8 +91,7 @@ class RowReader:
     def __init__(self, client: RowClient, early: RowClient, update: Callable[[], None]) -> None:
         self.client, self._early, self.update = client, early, update
         self.specs = list[TableSpec]()  # indexed by table number
-        # Table -> fraction of new ids that get a row too early, at the last lookup.
-        self.early_shares = dict[int, float]()
+        self.warnings = dict[int, list[RowWarning]]()  # table -> what the servers warned of at its last lookup
         self._thread, self._pid = ThreadPoolExecutor(1, "paceline-rows"), os.getpid()
         self._coming = dict[int, Future[_BatchRows]]()  # ``id(batch)`` -> its prefetched rows
         self._current: Future[_BatchRows] | None = None
@@ -118,11 +118,11 @@ class RowReader:
                 _fetch(self.client, batch.tables)
                 batch.recent = self.client.recent
             if (found := batch.tables[table].copy_of(ids)) is not None:
-                self.early_shares[table] = batch.tables[table].early_share
+                self.warnings[table] = batch.tables[table].warnings
                 return found
         rows = FetchedRows(self.specs[table], ids, len(self.client))
         _fetch(self.client, {table: rows})
-        self.early_shares[table] = rows.early_share
+        self.warnings[table] = rows.warnings
         return rows.values, rows.rare
 
     def _batch(self) -> _BatchRows | None:
@@ -146,7 +146,7 @@ class ServedRows:
 
     def __init__(self, reader: RowReader, table: int) -> None:
         self._reader, self._table, self.spec = reader, table, reader.specs[table]
-        self._has_warned = False
+        self._warned = WarnedOnce()
 
     def __len__(self) -> int:
         self._reader.update()
@@ -161,13 +161,9 @@ class ServedRows:
     def read(self, ids: Tensor) -> tuple[Tensor, Tensor | None]:
         return self._reader.read(self._table, ids)
 
-    def new_warning(self, name: str) -> str:
-        """Returns a warning the first time that too many ids get a row too early; otherwise an empty string."""
-        if self._has_warned or self._reader.early_shares.get(self._table, 0.0) <= admission.EARLY_SHARE:
-            return ""
-        self._has_warned = True
-        what, why, fix = admission.early_warning(name, self.spec)
-        return warning(what, why=why, fix=fix)
+    def new_warnings(self, name: str) -> list[str]:
+        """Returns the servers' warnings about this table that have not been returned before."""
+        return self._warned.new(name, self._reader.warnings.get(self._table, []))
 
     def parts(self) -> Iterator[tuple[bytes, Iterator[Records]]]:
         self._reader.update()

@@ -208,8 +208,9 @@ class WorkerTables(Follower):
         if (own := self._optimizers.get(index)) is not None:
             for table in own.tables:
                 table.window.stepped()
-                if self._seat.is_first and (text := table.rows.new_warning(table.name.removesuffix(".weight"))):
-                    self._seat.tell(text)
+                if self._seat.is_first:
+                    for text in table.rows.new_warnings(table.name.removesuffix(".weight")):
+                        self._seat.tell(text)
             self._worker.exchanges[index].replica.not_finite_tables = []
             self._update()
             self._client.announce_steps()
