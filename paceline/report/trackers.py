@@ -25,7 +25,7 @@ from paceline.events import Metric, Notice, Record, Started, Summary
 
 END_S = 60.0  # seconds that trackers get to upload their remaining metrics after training ends
 _AGAIN_S = 60.0  # pause before a tracker that has failed is tried again
-_MOST_STEPS = 100_000  # the most steps whose metrics are buffered while a tracker fails; metrics.jsonl has them all
+_MOST_STEPS = 100_000  # the most steps that are buffered for a slow or failing tracker; metrics.jsonl has them all
 # Limits of MLflow (mlflow/utils/validation.py)
 _MOST_METRICS = 1000  # the most metrics that MLflow accepts in one request
 _MOST_CHARACTERS = 250  # the longest metric name that MLflow accepts
@@ -148,7 +148,7 @@ class _Tracker:
             if isinstance(record, Summary):
                 return record
             if len(points) == _MOST_STEPS:
-                self.lacks(f"it has failed for more than {_MOST_STEPS:,} steps")
+                self.lacks(f"it is more than {_MOST_STEPS:,} steps behind the training")
             points.append(_point(record))
             if self._records.empty():
                 return None

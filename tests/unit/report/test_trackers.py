@@ -4,6 +4,7 @@ import glob
 import sys
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
+from threading import Event
 from typing import Any
 
 import msgspec
@@ -12,6 +13,7 @@ import pytest
 from paceline.config import Job
 from paceline.errors import UsageError
 from paceline.events import Metric, Notice, Record, Started, Summary
+from paceline.report import trackers
 from paceline.report.trackers import tracked
 
 TRACKER = """
@@ -121,6 +123,28 @@ def test_steps_that_a_tracker_refuses_are_sent_again(folder: Path, is_mended: bo
         else [["warning: trackio does not get all figures of this run", "why:     OSError: no space left on device"]]
     )
     assert (folder / "finished").exists()
+
+
+@pytest.mark.usefixtures("made")
+def test_a_slow_tracker_is_not_said_to_have_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    is_busy, may_return = Event(), Event()
+
+    def log(self: object, values: object, step: int) -> None:
+        is_busy.set()
+        may_return.wait()
+
+    monkeypatch.setattr(sys.modules["trackio"].Run, "log", log)
+    monkeypatch.setattr(trackers, "_MOST_STEPS", 3)
+    run = Played("trackio")
+    run.step()
+    is_busy.wait()
+    for _ in range(4):
+        run.step()
+    may_return.set()
+    run.end()
+    assert run.warnings == [
+        "warning: trackio does not get all figures of this run\nwhy:     it is more than 3 steps behind the training"
+    ]
 
 
 def test_a_missing_tracker_is_named_with_its_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
