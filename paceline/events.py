@@ -113,6 +113,7 @@ class Notice(msgspec.Struct, frozen=True, tag="notice"):
     text: str
     role: str = ""
     rank: int | None = None
+    ends_run: bool = False  # True for the death of a process after which training does not continue
 
 
 class Summary(msgspec.Struct, frozen=True, kw_only=True, tag="summary"):

@@ -98,9 +98,8 @@ class Console:
                     new_screen(is_stderr=True).print(record.text, soft_wrap=True)
                 elif record.text.startswith("warning: "):
                     self.say(record.text)
-                # Print a process's death only if training continues; the event's text then contains "; ". Otherwise the
-                # run's final error reports the death.
-                elif record.kind not in SILENT or (record.kind == "died" and "; " in record.text):
+                # Print a process's death only if training continues. Otherwise the run's final error reports it.
+                elif record.kind not in SILENT or (record.kind == "died" and not record.ends_run):
                     self.say(*self._raised)
                     self._raised.clear()
                     self.say(stamped(record.text))

@@ -264,11 +264,12 @@ class Coordinator:
         elif left < (self.wanted if self._min_workers is None else self._min_workers) and not self._interrupted:
             if failure.kind not in ("Poisoned", "NotBack"):
                 failure = _repeated(failure, worker.deaths)
-            return [Tell("died", what, "worker", rank), *self._fail("worker", rank, failure)]
+            return [Tell("died", what, "worker", rank, ends_run=True), *self._fail("worker", rank, failure)]
         worker.has_ended = True
-        if left and not self._interrupted:
+        ends_run = not left or self._interrupted
+        if not ends_run:
             what += f"; the other{f' {left} go' if left > 1 else ' goes'} on without it"
-        effects: list[Effect] = [Tell("died", what, "worker", rank), GiveUp(rank), *self._allocate_all()]
+        effects: list[Effect] = [Tell("died", what, "worker", rank, ends_run), GiveUp(rank), *self._allocate_all()]
         return [*effects, StopServers()] if self._have_all_ended else effects
 
     def _server_died(self, end: messages.Exited) -> list[Effect]:
@@ -292,7 +293,7 @@ class Coordinator:
         return replaced("party", end.rank, lost.what)
 
     def _fail_by_death(self, role: str, rank: int, lost: messages.Failed) -> list[Effect]:
-        return [Tell("died", lost.what, role, rank), *self._fail(role, rank, lost)]
+        return [Tell("died", lost.what, role, rank, ends_run=True), *self._fail(role, rank, lost)]
 
     # --- scaling ---
 

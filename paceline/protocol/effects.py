@@ -84,6 +84,7 @@ class Tell(msgspec.Struct, frozen=True):
     text: str
     role: str = ""
     rank: int | None = None
+    ends_run: bool = False  # True for the death of a process after which training does not continue
 
 
 class StopServers(msgspec.Struct, frozen=True):

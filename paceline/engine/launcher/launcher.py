@@ -334,8 +334,8 @@ class Launcher:
                 case effects.GiveUp(rank=rank):
                     self._give_up(rank)
                     board.wanted = self._coordinator.wanted
-                case effects.Tell(kind=kind, text=text, role=role, rank=about):
-                    self._reports.note(kind, text, role, about)
+                case effects.Tell(kind=kind, text=text, role=role, rank=about, ends_run=ends_run):
+                    self._reports.note(kind, text, role, about, ends_run=ends_run)
                 case effects.Abort(role=role, rank=rank, failure=failure):
                     # Record the failure before workers stop, since only the first failure is reported.
                     self._fail(role, rank, failure)

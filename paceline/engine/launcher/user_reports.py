@@ -70,8 +70,8 @@ class UserReports(Recorder):
 
     # --- during the run ---
 
-    def note(self, kind: str, text: str, role: str = "", rank: int | None = None) -> None:
-        self.write(events.Notice(self.now(), kind, text, role, rank))
+    def note(self, kind: str, text: str, role: str = "", rank: int | None = None, *, ends_run: bool = False) -> None:
+        self.write(events.Notice(self.now(), kind, text, role, rank, ends_run))
 
     def alarm(self, text: str, role: str = "", rank: int | None = None) -> None:
         self.note("alarm", text, role, rank)

@@ -12,6 +12,9 @@ from paceline.cli.console import Console, energy_line, header, live_line, result
 from paceline.cli.progress import ProgressLine
 from paceline.config import Job
 from paceline.events import Epoch, Notice, Output, Started, Summary, Wrapped
+from paceline.protocol import messages
+from paceline.protocol.coordinator import Coordinator
+from paceline.protocol.effects import MessageCame, Tell
 from tests.unit.cli.played import metric, summary
 
 JOB = Job("train", epochs=1)
@@ -83,6 +86,19 @@ def test_an_exception_is_told_when_the_worker_is_replaced_and_not_before_the_fin
         "TIME worker 0 raised ValueError: no",
         "TIME worker 0 has ended; another takes its place",
     ]
+
+
+@pytest.mark.parametrize("restarts", [0, 1])
+def test_a_death_is_printed_only_if_training_continues_whatever_its_text(restarts: int) -> None:
+    """Otherwise the run's final error has the same text."""
+    console, stream = plain()
+    what = "worker 1 is lost: a frame claims 9 bytes; the limit is 8"
+    coordinator = Coordinator(2, 0, restarts=restarts)
+    coordinator.handle(MessageCame("worker", 1, messages.Failed("WorkersLost", what)))
+    for told in coordinator.handle(messages.Exited("worker", 1, 4321, 1)):
+        if isinstance(told, Tell):
+            console(Notice(2.5, **msgspec.structs.asdict(told)))
+    assert without_times(stream) == [f"TIME {what}; its place is kept"] * restarts
 
 
 def test_records_without_end_are_drawn_ten_times_a_second_at_most() -> None:

@@ -136,7 +136,7 @@ def test_a_death_is_told_with_worker_pid_and_signal(status: int, how: str, why: 
     assert abort.failure.what == how
     assert why in abort.failure.why
     assert "logs/worker-1.log" in abort.failure.fix
-    assert Tell("died", how, "worker", 1) in found
+    assert Tell("died", how, "worker", 1, ends_run=True) in found
 
 
 def test_a_failure_said_by_a_worker_is_passed_on_as_it_is() -> None:
