@@ -12,6 +12,7 @@ from paceline.data.batch_copies import copy_of
 from paceline.data.read_ahead import ReadAhead
 from paceline.data.step_batches import Item as Item
 from paceline.data.step_batches import Turns
+from paceline.errors import ConfigError
 from paceline.protocol.deals import Deal
 
 
@@ -229,7 +230,7 @@ class WorkerLoader(ABC):
 
     def one_pass(self) -> Iterator[Any]:
         """Yields this worker's batches of one epoch or evaluation. Tells the worker when it ends, also by a
-        ``break``.
+        ``break``. Raises ConfigError if the script continues an epoch with leases after it has begun a newer loop.
         """
         if self.before_pass is not None and (batches := self.before_pass(self)) is not None:
             yield from batches
@@ -241,7 +242,8 @@ class WorkerLoader(ABC):
         training = passes.begin_loop(index, length_of(self))
         was_over = passes.over  # if training has ended, this loop is an evaluation or gets one dummy batch
         has_ended = False
-        self._open(passes.leases(index) if training else None, has_one=not training)
+        leases = passes.leases(index) if training else None
+        self._open(leases, has_one=not training)
         given = self._mine() if training else self.batches(None)
         if training and (pending := passes.pending(index)) is not None:
             given = self._with_repeated(given, pending)
@@ -257,6 +259,8 @@ class WorkerLoader(ABC):
                     passes.border()
                 if not training or (passes.over and not was_over):
                     break
+                if leases is not None and self._number != number:
+                    raise _read_twice(index)
             if training and passes.needs_ghost(index):
                 self._open(None, has_one=True)
                 for batch, _ in self.batches(None):
@@ -339,6 +343,14 @@ class WorkerLoader(ABC):
                 return
             pending.add(item)
             yield item
+
+
+def _read_twice(loader: int) -> ConfigError:
+    return ConfigError(
+        f"the script iterates over data loader {loader} again inside that loader's own epoch",
+        why="with --assign lease, the default at bounded and async, a worker reserves batches for one loop at a time",
+        fix="give the inner loop a loader of its own: second = run.wrap(DataLoader(dataset, batch_size=32))",
+    )
 
 
 def _copy_last(items: deque[Item]) -> bool:

@@ -112,6 +112,7 @@ class Passes(Batches):
         if self._replays(loader, is_training=is_training):
             self._catching_up.begin_replay(loader, is_training)
             return False, 0, False
+        self._abandon_leases(loader)
         self.meet_left()
         if is_training:
             for exchange in self._exchanges:
@@ -165,6 +166,14 @@ class Passes(Batches):
         elif catching_up.resumed is None:
             self._membership.join(self.count)  # join now; this worker gets no batch and waits at the epoch's end
         return False
+
+    def _abandon_leases(self, loader: int) -> None:
+        """Gives back the batches that an unfinished earlier loop over the loader has reserved, but not trained on."""
+        if loader in self._leasing:
+            self._leasing.remove(loader)
+            latest = self._latest[loader]
+            trained = (self._progress.own_steps, self._marks) != (latest.steps, latest.marks)
+            self._leases[loader].release_leases(trained=trained, is_over=self._ending.over)
 
     def _begin_part(self, loader: int, length: int | None, *, tell: bool) -> None:
         """Finds this worker's shard of the epoch. ``tell``: True if worker 0 must report the epoch to the launcher."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 import torch
 from torch import nn, optim
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from paceline.errors import ConfigError
 from paceline.paces import Pace, parse_pace
@@ -161,6 +161,75 @@ def test_worker_0_may_look_at_batches_of_another_loader_while_it_trains() -> Non
     (steps, value), other = run_job(body)
     assert (steps, value) == other
     assert steps == 40
+
+
+# --- a loader with leases that is read twice at once ---
+
+
+class Stream(IterableDataset[Any]):
+    def __iter__(self) -> Iterator[Any]:
+        return ((number,) for number in torch.arange(24).double())
+
+
+either_kind = pytest.mark.parametrize(
+    "make", [lambda: numbers(24, 2), lambda: DataLoader(Stream(), batch_size=2)], ids=["samples", "stream"]
+)
+
+
+@either_kind
+@pytest.mark.parametrize("elsewhere", [False, True])
+@pytest.mark.parametrize("ranks", [(0,), (0, 1)], ids=["worker 0", "all"])
+@pytest.mark.parametrize("inner", ["evaluation", "training mode", "one batch"])
+def test_a_loop_inside_an_epoch_with_leases_is_refused(
+    inner: str, ranks: tuple[int, ...], elsewhere: bool, make: Callable[[], Any]
+) -> None:
+    def body(run: Any) -> None:
+        weight = Weight()
+        weight.optimizer, loader = run.wrap(weight.optimizer, make())
+        for (batch,) in loader:
+            weight.step(batch)
+            if run.rank in ranks:
+                with torch.set_grad_enabled(inner != "evaluation"):
+                    for _ in itertools.islice(loader, 1 if inner == "one batch" else None):
+                        pass
+
+    with pytest.raises(ConfigError, match="again inside that loader's own epoch"):
+        run_job(body, pace=parse_pace("bounded:2"), elsewhere=elsewhere)
+
+
+@either_kind
+def test_a_batch_of_a_kept_iterator_is_still_trained_on_with_leases(make: Callable[[], Any]) -> None:
+    def body(run: Any) -> list[int]:
+        weight = Weight()
+        weight.optimizer, loader = run.wrap(weight.optimizer, make())
+        images = iter(loader)
+        next(images)
+        seen: list[int] = []
+        for (batch,) in loader:
+            weight.step(batch)
+            seen += batch.int().tolist()
+        return seen
+
+    assert sorted(itertools.chain(*run_job(body, pace=parse_pace("async")))) == list(range(24))
+
+
+@either_kind
+def test_an_evaluation_may_follow_an_unfinished_epoch_with_leases(make: Callable[[], Any]) -> None:
+    """A script that counts steps still has its iterator when it evaluates."""
+
+    def body(run: Any) -> tuple[int, list[int]]:
+        weight = Weight()
+        weight.optimizer, loader = run.wrap(weight.optimizer, make())
+        batches = iter(loader)
+        for _ in range(3):
+            weight.step(next(batches)[0])
+        with torch.no_grad():
+            seen = [number for (batch,) in loader for number in batch.int().tolist()]
+        return run.sum(len(seen)), seen
+
+    results = run_job(body, pace=parse_pace("async"))
+    assert [total for total, _ in results] == [24, 24]
+    assert sorted(itertools.chain(*(seen for _, seen in results))) == list(range(24))
 
 
 # --- two loaders at once ---
