@@ -53,6 +53,7 @@ class LastStep:
         self._seat, self._hand = seat, hand
         self._position: mirrors.Position | None = None  # the position in the data after the last step applied here
         self._script: tuple[dict[str, Any], Tensors] | None = None  # the script's state after the last step
+        self._stepped = set[int]()  # optimizers whose ``step()`` the script has called since its last batch
         self._sums = bytearray()  # a copy of the run's file of ``run.sum`` results
         hand.set_inheritable(False)
         threading.Thread(target=self._serve, name="paceline-last-step", daemon=True).start()
@@ -65,9 +66,17 @@ class LastStep:
 
     def note_border(self) -> None:
         """Records the script's state between two steps, without copying tensors. Called after each batch."""
+        self._stepped.clear()
         if self._script is None and self._position is not None:
             with suppress(ConfigError):  # the script keeps a value that no checkpoint can hold
                 self._script = self._script_state()
+
+    def note_call(self, index: int) -> None:
+        """Called when the script calls ``step()`` of optimizer ``index``. Records the script's state if no wrapped
+        loader has yielded a batch since the previous call: the script may have no such loader."""
+        if index in self._stepped:
+            self.note_border()
+        self._stepped.add(index)
 
     def _script_state(self) -> tuple[dict[str, Any], Tensors]:
         tensors: Tensors = {}
@@ -82,14 +91,14 @@ class LastStep:
         why = ""
         with self._seat.line.delays_exit:
             try:
-                self._write(folder)
+                self.write(folder)
             except Exception as error:  # noqa: BLE001  also of the script's ``state_dict``
                 why = str(error).partition("\n")[0] or type(error).__name__
             with suppress(OSError):
                 self._hand.sendall(why.encode(errors="replace") + b"\n")
             os._exit(STOPPED)
 
-    def _write(self, folder: Path) -> None:
+    def write(self, folder: Path) -> None:
         """Writes the checkpoint. Raises HostError if this machine lacks a part of the last step, or cannot write it."""
         seat, position = self._seat, self._position
         if seat.keeper.rows is not None:

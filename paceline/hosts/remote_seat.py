@@ -220,6 +220,8 @@ class RemoteSeat(Caller):
             return False
         if not self.counts():
             return False
+        if self.last_step is not None:
+            self.last_step.note_call(index)
         self._trained_on.update(range(len(self.status.epochs)))
         one.replica.check_unchanged()
         self._share_loaded(self.exchanges)
