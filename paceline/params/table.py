@@ -240,13 +240,15 @@ def is_frozen(parameter: nn.Parameter) -> bool:
 
 
 def names_of(tensors: Iterable[torch.Tensor], models: Iterable[nn.Module]) -> dict[int, str]:
-    """Returns id -> name for those ``tensors`` that are parameters of the models."""
+    """Returns id -> name for those ``tensors`` that are parameters of the models. The names are unique, since
+    checkpoints store tensors by name: a model that repeats an earlier model's name gets a prefix, as in
+    ``model1.0.weight``."""
     wanted = {id(tensor) for tensor in tensors}
     names: dict[int, str] = {}
-    for model in models:
-        for name, parameter in model.named_parameters():
-            if id(parameter) in wanted:
-                names.setdefault(id(parameter), name)
+    for place, model in enumerate(models):
+        own = {id(one): name for name, one in model.named_parameters() if id(one) in wanted and id(one) not in names}
+        prefix = "" if set(names.values()).isdisjoint(own.values()) else f"model{place}."
+        names |= {key: prefix + name for key, name in own.items()}
     return names
 
 

@@ -13,7 +13,16 @@ from hypothesis import strategies as st
 from torch import nn
 
 from paceline.errors import ConfigError
-from paceline.params.table import DTYPES, TensorTable, differences, dtype_name, same_bits, tabulate, vector_dtype
+from paceline.params.table import (
+    DTYPES,
+    TensorTable,
+    differences,
+    dtype_name,
+    names_of,
+    same_bits,
+    tabulate,
+    vector_dtype,
+)
 from paceline.protocol.partition import ALIGN, padded
 
 
@@ -258,3 +267,10 @@ def test_a_longer_tensor_is_not_equal_to_its_beginning() -> None:
     assert not same_bits(whole, whole[:1].clone())
     assert not same_bits(whole[:1], whole)
     assert same_bits(whole, whole.clone())
+
+
+def test_parameters_of_two_models_in_one_optimizer_have_different_names() -> None:
+    first, second = models = nn.Linear(2, 2, bias=False), nn.Linear(2, 2)
+    both = names_of([*first.parameters(), *second.parameters()], models)
+    assert [*both.values()] == ["weight", "model1.weight", "model1.bias"]
+    assert [*names_of(second.parameters(), models).values()] == ["weight", "bias"]
