@@ -48,8 +48,8 @@ class SavedTables:
     def __init__(self, loaded: Loaded) -> None:
         document = SavedRows.of(loaded.documents)
         self._tensors, self._servers = loaded.tensors, document.servers
-        self._weights = [_OPTIMIZER.sub("", name) for name in document.tables]
-        self.names = [name.rpartition(".")[0] for name in self._weights]
+        self._weights = document.tables
+        self.names = [f".{name}".removesuffix(".weight")[1:] for name in self._weights]
 
     def figures(self, name: str) -> TableFigures:
         """Returns the table's statistics, for which it reads all rows."""
@@ -69,8 +69,7 @@ class SavedTables:
 
     def export(self, path: Path, name: str | None) -> dict[str, int]:
         """Exports one table, or for None the whole model. Returns each table's number of rows. Raises HostError."""
-        named = ((_OPTIMIZER.sub("", key), tensor) for key, tensor in self._tensors.get("model", {}).items())
-        dense = {key: tensor for key, tensor in named if key not in self._weights}
+        dense = self._dense()
         for each in self.names if name is None else [name]:
             rare = f"{each}.rare".removeprefix(".")
             if describe_head(next(self._parts(each))[0]).spec.admit > 1 and rare not in dense:
@@ -79,6 +78,15 @@ class SavedTables:
             return write_export(path, {each: (self._parts(each), LookupOptions()) for each in self.names}, dense)
         own = {"rare": dense[rare]} if rare in dense else {}
         return {name: write_export(path, {"": (self._parts(name), LookupOptions())}, own)[""]}
+
+    def _dense(self) -> dict[str, Tensor]:
+        """Returns the other parameters and the buffers. A name keeps its optimizer's prefix only if another tensor has
+        the plain name, or if the name of its table has the prefix."""
+        saved, dense = self._tensors.get("model", {}), dict[str, Tensor]()
+        for key, tensor in saved.items():
+            plain = _OPTIMIZER.sub("", key)
+            dense[key if plain in saved or plain in dense or key.rpartition(".")[0] in self.names else plain] = tensor
+        return {key: tensor for key, tensor in dense.items() if key not in self._weights}
 
     def _parts(self, name: str) -> Iterator[tuple[bytes, Iterator[Array]]]:
         for server in range(self._servers):

@@ -103,9 +103,12 @@ class WorkerTables(Follower):
         """
         reader, own = self._connect(), _OptimizerTables(index, optimizer)
         self._deaths = self._seat.rows.follow_steps(index)
+        names = names_of(optimizers.parameters_in(optimizer), models)
         for number, window in enumerate(trainable_windows(optimizer), len(self._tables)):
             reader.specs.append(window.rows.spec)
-            name = names_of([window.weight], models).get(id(window.weight), f"table {number}")
+            name = names.get(id(window.weight), f"table {number}")
+            if any(name == table.name for table in self._tables):
+                name = f"optimizer{index}.{name}"  # the prefix of this optimizer's dense parameters in a checkpoint
             own.tables.append(_WrappedTable(number, name, window, ServedRows(reader, number)))
         self._optimizers[index], self._tables = own, self._tables + own.tables
         self._update()
@@ -118,8 +121,8 @@ class WorkerTables(Follower):
             self._fill(table, reader.client)
             table.window.rows, table.window.on_lookup = table.rows, partial(self._ids.note_lookup, table.number)
         if self._worker.rank == 0 and not self._deaths:
-            names = ", ".join(table.name.removesuffix(".weight") for table in own.tables)
-            self._seat.tell(f"{names}: on {len(reader.client)} row server{'s' * (len(reader.client) > 1)}", "rows")
+            listed = ", ".join(table.name.removesuffix(".weight") for table in own.tables)
+            self._seat.tell(f"{listed}: on {len(reader.client)} row server{'s' * (len(reader.client) > 1)}", "rows")
         if self._worker.job.pace.averages_gradients:
             clipping.register(self)
 
