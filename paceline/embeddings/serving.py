@@ -30,6 +30,8 @@ def export_model(model: nn.Module, path: str | os.PathLike[str]) -> None:
     tables = {name: (table.window.rows.parts(), _options(table)) for name, table in _tables(model).items()}
     dense = {name: _stored(name, tensor) for name, tensor in _dense(model).items()}
     write_export(Path(path), tables, dense)
+    for table in _tables(model).values():
+        table.window.on_save()
 
 
 def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:

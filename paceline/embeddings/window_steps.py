@@ -31,12 +31,14 @@ class Window:
     """The rows of an embedding that were looked up since the last step.
 
     The parameter ``weight`` has their values, and ``weight.grad`` their gradient. ``rows`` is the whole table.
-    ``on_lookup`` is called with the ids of each lookup, as the script passed them.
+    ``on_lookup`` is called with the ids of each lookup, as the script passed them. ``on_save`` is called when the
+    script exports the rows, or asks for the module's ``state_dict()``.
     """
 
     def __init__(self, weight: Tensor, rows: RowSource) -> None:
         self.weight, self.rows = weight, rows
         self.on_lookup: Callable[[Tensor], None] | None = None
+        self.on_save: Callable[[], None] = lambda: None
         self.ids = self._used = self._counts = torch.empty(0, dtype=torch.int64)
         self._version = -1  # torch's version counter of ``weight.grad`` after the last backward pass
         setattr(weight, WINDOW, weakref.ref(self))

@@ -2,7 +2,11 @@
 
 Prints a sum of its predictions, which is the same with two workers as alone."""
 
+import json
+import os
+import signal
 import sys
+from pathlib import Path
 
 import torch
 from torch import nn
@@ -44,7 +48,7 @@ loader = run.wrap(DataLoader(TensorDataset(users, films, wanted), BATCH // run.n
 model, optimizer = run.wrap(model, optimizer)
 if "loads-state" in HABITS:
     optimizer.load_state_dict(optimizer.state_dict())
-for _ in range(0 if "untrained" in HABITS else 2):
+for _ in range(0 if "untrained" in HABITS else 100 if "stops" in HABITS else 2):
     for *ids, ratings in loader:
         optimizer.zero_grad()
         nn.functional.mse_loss(model(*ids), ratings).backward()
@@ -55,5 +59,10 @@ for _ in range(0 if "untrained" in HABITS else 2):
         if HABITS & {"clips", "three-norms"}:
             nn.utils.clip_grad_norm_(model.parameters(), 0.03)
         optimizer.step()
+        if "stops" in HABITS and run.step == 3 and run.is_main and not Path("stopped").exists():
+            Path("stopped").touch()
+            os.kill(json.loads((run.directory / "run.json").read_text())["processes"][0]["pid"], signal.SIGINT)
+if run.is_main and "exports" in HABITS:
+    paceline.export_model(model, "ratings.safetensors")
 if run.is_main:
     print(f"result: {model(users, films).abs().sum().item():.9f}")

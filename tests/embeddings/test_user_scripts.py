@@ -47,3 +47,13 @@ def test_a_nan_in_rows_drops_the_gradient_of_that_worker_only(runner: Runner) ->
 
 def test_a_model_of_only_embeddings_can_diverge(runner: Runner) -> None:
     assert "training diverged" in runner.paceline("run", "--workers", "2", HABITS, "only-rows", "diverges").error
+
+
+@pytest.mark.parametrize("habit", ["exports", "forgets"])
+def test_the_last_checkpoint_stays_only_if_the_script_has_not_saved_its_rows(runner: Runner, habit: str) -> None:
+    assert runner.paceline("run", "--workers", "2", HABITS, "stops", habit).code != 0
+    done = runner.paceline("resume")
+    assert done.code == 0, done.out + done.err
+    is_told = "has not saved the rows" in done.out + done.err
+    is_kept = runner.paceline("rows", "--output", "model.safetensors").code == 0
+    assert is_told == is_kept == (habit == "forgets")

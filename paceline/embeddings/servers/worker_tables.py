@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
@@ -24,10 +25,12 @@ from paceline.embeddings.servers.row_client import RowClient
 from paceline.embeddings.servers.served_rows import RowReader, ServedRows, places_by_server
 from paceline.embeddings.window_steps import Window, save_rows_with, trainable_windows
 from paceline.engine.checkpoint.saved_rows import SavedRows
+from paceline.engine.process.program import ROWS_SAVED
 from paceline.engine.steps import clipping
 from paceline.engine.worker.seat import Follower
 from paceline.engine.worker.worker import Worker
-from paceline.errors import ConfigError
+from paceline.errors import ConfigError, HostError
+from paceline.memory.board import Aborted
 from paceline.params import optimizers
 from paceline.params.table import DTYPES, names_of
 from paceline.protocol.applied_steps import RecentSteps
@@ -120,11 +123,18 @@ class WorkerTables(Follower):
         for table in own.tables:
             self._fill(table, reader.client)
             table.window.rows, table.window.on_lookup = table.rows, partial(self._ids.note_lookup, table.number)
+            table.window.on_save = self._note_saved
         if self._worker.rank == 0 and not self._deaths:
             listed = ", ".join(table.name.removesuffix(".weight") for table in own.tables)
             self._seat.tell(f"{listed}: on {len(reader.client)} row server{'s' * (len(reader.client) > 1)}", "rows")
         if self._worker.job.pace.averages_gradients:
             clipping.register(self)
+
+    def _note_saved(self) -> None:
+        """Records that the script saves the rows itself. Otherwise the run keeps its last checkpoint, and warns."""
+        if self._pid == os.getpid() and not self._seat.has_ended:
+            with suppress(Aborted, HostError):  # neither a failing run nor its full disk may stop the script's saving
+                self._seat.rows.agree(ROWS_SAVED, b"1")
 
     def _tell_launcher(self) -> None:
         tables = [(table.name, own.index) for own in self._optimizers.values() for table in own.tables]

@@ -24,7 +24,7 @@ from paceline.engine.launcher.interrupts import Interrupts
 from paceline.engine.launcher.last_checkpoint import LastCheckpoint
 from paceline.engine.launcher.memories import Memories
 from paceline.engine.launcher.resume_from import first_saved
-from paceline.engine.launcher.row_reports import RowReports
+from paceline.engine.launcher.row_reports import RowReports, warning_of_unsaved_rows
 from paceline.engine.launcher.run_processes import ZYGOTE, RunProcesses
 from paceline.engine.launcher.scale_answers import ScaleAnswers
 from paceline.engine.launcher.scale_requests import ScaleSocket
@@ -74,6 +74,7 @@ class Launcher:
         self._coordinator, self._answers = coordinator, ScaleAnswers(job, coordinator)
         self._saver = Saver(Checkpoints(reports.directory, job.keep or 2), job.workers, reports.note, first_saved(job))
         self._checks, self._rows = ScriptChecks(), RowReports(self._saver, setup.resume)
+        self.has_unsaved_rows = False  # True if the run is done, and only its checkpoint has the embeddings' rows
         self._stops = 0  # number of handled requests to stop the run
         self._abandoned = ""  # why another thread has asked to end the run as failed; "" if none has
         self._failure: Failure | None = None  # the run's first failure
@@ -110,6 +111,8 @@ class Launcher:
             failure = self._failure
             if failure is not None and failure[0] == "worker":
                 failure = (*failure[:2], self._checks.explain(*failure[1:]))
+            if failure is None:
+                self._warn_of_unsaved_rows()
             self._reports.conclude(self._coordinator.reason, failure, self._board.trained_samples)
             return failure[2] if failure is not None else None
         except Exception as error:
@@ -124,6 +127,11 @@ class Launcher:
     def abandon(self, reason: str) -> None:
         """Ends the run as failed. Called by the thread that prints progress, if printing raises an error."""
         self._abandoned = reason
+
+    def _warn_of_unsaved_rows(self) -> None:
+        if text := warning_of_unsaved_rows(self._job, self._reports.directory, self._reports.trained_s):
+            self.has_unsaved_rows = True
+            self._reports.alarm(text)
 
     # --- the loop ---
 

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import importlib
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from queue import SimpleQueue
 
+from paceline.config import Job
+from paceline.engine.checkpoint.checkpoints import Checkpoints
+from paceline.engine.checkpoint.save_times import FIRST_S
 from paceline.engine.checkpoint.saved_rows import RowHolder
 from paceline.engine.checkpoint.saver import Saver
+from paceline.engine.process.program import ROWS, ROWS_SAVED
+from paceline.errors import warning
 from paceline.protocol import messages
 
 _HOLDER = "paceline.embeddings.servers.row_hosts"  # imported by name, to avoid a circular import
@@ -37,3 +43,19 @@ class RowReports:
     def close(self) -> None:
         if self._holder is not None:
             self._holder.close()
+
+
+def warning_of_unsaved_rows(job: Job, directory: Path, trained_s: float) -> str:
+    """Returns a warning if a run that is done has trained rows on row servers, and nothing has saved them. Returns ""
+    otherwise, and for a run that was too short for a checkpoint."""
+    has_unsaved = (directory / ROWS).is_dir() and not (directory / ROWS / ROWS_SAVED).exists()
+    if not has_unsaved or job.leave is not None or job.keeps_checkpoints:
+        return ""
+    what, call = "the script has not saved the rows of its paceline.Embedding", "paceline.export_model(model, path)"
+    if Checkpoints(directory).paths():
+        return warning(
+            f"{what}, so the run keeps its last checkpoint",
+            why=f"the rows of later steps are lost; to have them, end the script with {call}",
+            fix=shlex.join(["paceline", "rows", str(directory), "--output", "model.safetensors"]),
+        )
+    return warning(f"{what}, so they are lost", fix=f"end the script with {call}") if trained_s >= FIRST_S else ""

@@ -27,6 +27,7 @@ class Script:
 PARTIES = "parties"  # folder with the saved state of other data owners' processes, for a restart
 SERVERS = "servers"  # folder with the addresses of remote servers
 ROWS = "rows"  # folder with the addresses and secret key of the embedding servers
+ROWS_SAVED = "saved"  # file in that folder; it exists once a script has asked for all rows of a table
 GROUP = "group-"  # prefix of the files with the addresses of process groups
 
 
