@@ -23,7 +23,7 @@ from paceline.config import Job
 from paceline.engine.process.machine_load import Usage, used_by_others
 from paceline.engine.process.program import Script
 from paceline.engine.process.signals import heard
-from paceline.errors import Diverged, Interrupted, PacelineError, UsageError
+from paceline.errors import ConfigError, Diverged, Interrupted, PacelineError, UsageError
 from paceline.events import Output, Record, Wrapped
 from paceline.memory.machine_limits import usable_cores
 from paceline.paces import within
@@ -62,13 +62,16 @@ def run_compare(arguments: Sequence[str], flags: Flags, engine: Engine = run_her
 def _train(
     jobs: Sequence[Job], program: Script, show: ShowFlags, engine: Engine
 ) -> tuple[list[Path], Path | None, PacelineError | None]:
-    """Trains the jobs in order, and stops at the first failure. A diverged run is skipped and does not count as one.
+    """Trains the jobs in order, and stops at the first failure. A diverged run is skipped and does not count as one,
+    nor does a pace that the script cannot use, unless no run has finished.
 
     Returns the directories of the finished runs, the directory of the failed run, and its error. The last two are None
     if no run failed.
     """
-    done = list[Path]()
+    done, refused = list[Path](), dict[str, PacelineError]()
     for number, job in enumerate(jobs, 1):
+        if str(job.pace) in refused:
+            continue
         console = console_for(job, show)
         if number == 1:
             console.say("note: each run writes the script's files again, so those of the last run stay")
@@ -89,13 +92,16 @@ def _train(
         directory = Path(console.directory) if console.directory else None
         if isinstance(failure, Diverged):
             console.say(f"warning: this run is left out of the comparison: {failure.what}")
+        elif isinstance(failure, ConfigError) and failure.what.endswith(f"does not work with --pace {job.pace}"):
+            refused[str(job.pace)] = failure
+            console.say(f"note: {job.pace} is left out of the comparison: {failure.what}")
         elif failure is not None:
             return done, directory, failure
         elif directory is not None:
             done.append(directory)
             if number == 1 and console.progress.first_loss is None:
                 console.say("note: without run.log(loss=loss) in the script, only speeds can be compared")
-    return done, None, None
+    return done, None, None if done else next(iter(refused.values()), None)
 
 
 def compare_runs(arguments: Sequence[str], flags: Flags) -> int:

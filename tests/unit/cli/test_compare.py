@@ -12,7 +12,7 @@ from paceline.cli.compare import compare_runs, planned, run_compare
 from paceline.cli.main import answer
 from paceline.config import Job
 from paceline.engine.process.program import Script
-from paceline.errors import Diverged, Interrupted, PacelineError, ScriptError, UsageError
+from paceline.errors import ConfigError, Diverged, Interrupted, PacelineError, ScriptError, UsageError
 from paceline.events import Record, Summary
 from tests.unit.cli.played import Played
 
@@ -88,6 +88,15 @@ def test_a_pace_at_which_training_diverges_is_left_out(capsys: pytest.CaptureFix
     out, err = capsys.readouterr()
     assert [*json.loads(out)["ways"]] == ["sync", "local:16"]
     assert "left out of the comparison: training diverged at step 4" in err
+
+
+def test_a_pace_that_the_script_cannot_use_is_tried_once_and_left_out(capsys: pytest.CaptureFixture[str]) -> None:
+    engine = OneByOne(ConfigError("paceline.Embedding does not work with --pace local:16"))
+    assert run_compare(["train.py"], {"pace": "sync,local:16,async", "seeds": "2", "json": True}, engine) == 0
+    out, err = capsys.readouterr()
+    assert [str(job.pace) for job in engine.jobs] == ["sync", "local:16", "async", "sync", "async"]
+    assert [*json.loads(out)["ways"]] == ["sync", "async"]
+    assert "note: local:16 is left out of the comparison: paceline.Embedding does not work" in err
 
 
 @pytest.mark.parametrize(
