@@ -130,13 +130,19 @@ class Embedding(nn.Module):
     def _load_from_state_dict(self, state_dict: Any, prefix: str, *args: Any) -> None:
         _, _, missing, _, errors = args
         before = self.window.rows
-        names = [*BY_ROW, "seed", "steps", "time", *(["rare"] if before.spec.admit > 1 else [])]
+        names = [*BY_ROW, "seed", "steps", "time"]
+        # torch loads ``rare`` and a subclass's tensors, and reports unexpected keys.
+        of_rows = {prefix + name for name in [*names, "sketch"]}
+        super()._load_from_state_dict(
+            {key: one for key, one in state_dict.items() if key not in of_rows}, prefix, *args
+        )
+        missing[:] = [key for key in missing if key not in of_rows]
         if absent := [prefix + name for name in names if prefix + name not in state_dict]:
             missing += absent
             return
         saved = {name: state_dict[prefix + name] for name in [*names, "sketch"] if prefix + name in state_dict}
         count, width = saved["ids"].numel(), self.embedding_dim
-        shapes = dict.fromkeys(BY_ROW, (count,)) | {"weight": (count, width), "rare": (width,)}
+        shapes = dict.fromkeys(BY_ROW, (count,)) | {"weight": (count, width)}
         if wrong := [name for name in names if saved[name].shape != shapes.get(name, ())]:
             errors += [
                 f"{prefix}{name} has shape {list(saved[name].shape)}; {count} ids need {list(shapes.get(name, ()))}"
@@ -150,10 +156,6 @@ class Embedding(nn.Module):
             self.window.rows = LocalRows.loaded(before.spec, saved, before if isinstance(before, LocalRows) else None)
         except ValueError as error:
             errors.append(f"{prefix}ids {error}")
-            return
-        if "rare" in saved:
-            with torch.no_grad():
-                self.rare.copy_(saved["rare"])
 
 
 class EmbeddingBag(Embedding):

@@ -160,6 +160,22 @@ def test_a_wrong_state_dict_is_refused(change: dict[str, Tensor], message: str) 
     assert len(table.window.rows) == 2
 
 
+def test_a_table_without_admission_does_not_drop_the_shared_row_in_silence() -> None:
+    with pytest.raises(RuntimeError, match=r'Unexpected key.*"0\.rare"'):
+        nn.Sequential(paceline.Embedding(3)).load_state_dict(nn.Sequential(paceline.Embedding(3, admit=2)).state_dict())
+
+
+def test_parameters_of_a_subclass_are_loaded() -> None:
+    class Scaled(paceline.Embedding):
+        def __init__(self, gain: float) -> None:
+            super().__init__(3)
+            self.gain = nn.Parameter(torch.tensor(gain))
+
+    table = Scaled(1.0)
+    table.load_state_dict(Scaled(2.0).state_dict())
+    assert table.gain == 2.0
+
+
 def test_options_are_checked() -> None:
     found = [parse_expiry(one) for one in (None, 1000, "30 days", "12h", "1.5 Hours")]
     assert found == [(0, 0), (1000, 0), (0, 2_592_000), (0, 43_200), (0, 5400)]
