@@ -13,11 +13,13 @@ from typing import Any
 import torch
 from torch import Tensor, optim
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.hooks import unserializable_hook
 
 from paceline.embeddings.local_rows import LocalRows
 from paceline.embeddings.row_source import RowSource
 from paceline.embeddings.row_state_dicts import optimizer_state
 from paceline.embeddings.row_store import RowGradient, RowOptimizer, check_optimizer
+from paceline.errors import ConfigError
 from paceline.params import kernels
 from paceline.params.table import WINDOW
 
@@ -42,6 +44,7 @@ class Window:
         self.ids = self._used = self._counts = torch.empty(0, dtype=torch.int64)
         self._version = -1  # torch's version counter of ``weight.grad`` after the last backward pass
         setattr(weight, WINDOW, weakref.ref(self))
+        weight.register_hook(_refuse_gradient)
         if not _hooks:
             kernels.own_hooks.update([_before, _after])
             _hooks.extend([register_optimizer_step_pre_hook(_before), register_optimizer_step_post_hook(_after)])
@@ -80,6 +83,17 @@ class Window:
         """Resets the ids' occurrence counts after a step. The gradient stays until ``zero_grad``, as in torch."""
         self._version = -1  # forget the version counter: it would not show a ``grad.data.zero_()``
         self._used, self._counts = self.ids, torch.zeros_like(self.ids)
+
+
+@unserializable_hook  # type: ignore[untyped-decorator]
+def _refuse_gradient(gradient: Tensor) -> None:
+    """Raises ConfigError if the loss depends on ``weight`` itself. The gradient of a lookup does not pass this hook."""
+    if gradient.any() or not gradient.numel():
+        raise ConfigError(
+            "the loss uses the weight of a paceline.Embedding directly",
+            why="that parameter has only the rows of the last backward pass, not the whole table",
+            fix="compute with looked-up rows, table(ids); for an L2 penalty, use the optimizer's weight_decay",
+        )
 
 
 def windows(optimizer: optim.Optimizer) -> Iterator[tuple[dict[str, Any], Tensor, Window]]:

@@ -198,6 +198,14 @@ def test_what_cannot_work_is_refused() -> None:
         adam.step()
 
 
+def test_a_penalty_on_the_weight_is_refused() -> None:
+    table = paceline.Embedding(DIM)
+    table(IDS[:3]).sum().backward()
+    table.zero_grad()
+    with pytest.raises(ConfigError, match="uses the weight"):
+        (table(IDS[3:]).sum() + table.weight.square().sum()).backward()
+
+
 def test_rows_that_have_left_the_memory_are_read_again() -> None:
     both = []
     for drops in (False, True):
