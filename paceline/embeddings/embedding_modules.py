@@ -53,6 +53,9 @@ class Embedding(nn.Module):
         dtype: torch.dtype | None = None,
     ) -> None:
         super().__init__()
+        if isinstance(padding_idx, str):
+            fix = f"padding_idx=int(paceline.ids({padding_idx!r}))"
+            raise ConfigError(f"padding_idx is {padding_idx!r}; it must be an id, not a text", fix=fix)
         name = str(dtype or torch.get_default_dtype()).removeprefix("torch.")
         seed = int(torch.randint(2**62, (), device="cpu"))
         rows = LocalRows(TableSpec(embedding_dim, name, seed, float(scale), admit, *parse_expiry(expire), distinct_ids))
@@ -90,6 +93,9 @@ class Embedding(nn.Module):
         """Fetches the rows of ``ids`` into a small matrix. Returns each id's row index in it, the matrix, and the row
         index of ``padding_idx`` (None if that id does not occur).
         """
+        if not isinstance(ids, Tensor):
+            fix = "for texts: table(paceline.ids(texts)); for numbers: table(torch.tensor(numbers))"
+            raise ConfigError(f"ids have type {type(ids).__name__}; they must be a tensor of integers", fix=fix)
         if self.window.on_lookup is not None:
             self.window.on_lookup(ids)
         used, places, counts = _unique(_as_int64(ids))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from numbers import Integral
 from typing import Any
 
 import numpy as np
@@ -24,8 +25,16 @@ def ids(texts: Any) -> Tensor:
         if not isinstance(text, str):
             raise ConfigError(
                 f"paceline.ids got {text!r} of type {type(text).__name__}; it takes texts",
-                fix="numbers are ids already: torch.tensor(numbers)",
+                fix=_fix_for(text),
             )
         digest = hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=8).digest()
         found[place] = int.from_bytes(digest, "little", signed=True)
     return torch.from_numpy(found.reshape(array.shape))
+
+
+def _fix_for(value: object) -> str:
+    if isinstance(value, list | tuple | np.ndarray):
+        return "pad the lists to one length; or pass one flat list, and give EmbeddingBag the offsets"
+    if isinstance(value, Integral):
+        return "numbers are ids already: torch.tensor(numbers)"
+    return "read the column as text, also its empty cells: pandas.read_csv(path, dtype=str, keep_default_na=False)"

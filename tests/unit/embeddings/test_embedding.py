@@ -179,6 +179,16 @@ def test_equal_texts_have_equal_ids() -> None:
         paceline.ids(["u17", None])
 
 
+def test_mistakes_with_texts_get_a_fix_that_fits() -> None:
+    for texts, fix in (["u17", 17], "torch.tensor"), (["u17", torch.nan], "empty cells"), ([["a"], ["b", "c"]], "pad"):
+        with pytest.raises(ConfigError, match=fix):
+            paceline.ids(texts)
+    with pytest.raises(ConfigError, match=r"table\(paceline.ids"):
+        paceline.Embedding(DIM)(("u17", "u18"))  # as a DataLoader collates texts
+    with pytest.raises(ConfigError, match=r"int\(paceline.ids"):
+        paceline.Embedding(DIM, padding_idx="")
+
+
 def test_what_cannot_work_is_refused() -> None:
     table = paceline.Embedding(DIM)
     table(IDS).sum().backward()
