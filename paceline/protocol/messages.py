@@ -267,7 +267,7 @@ class SameSamples(Message, frozen=True, tag=49):
 
 class Plateau(Message, frozen=True, tag=50):
     """``ReduceLROnPlateau`` has set the learning ``rate`` at this ``line`` of the script. ``place``: a hash of the
-    line, the same on all workers. ``time``: how many times the scheduler has been stepped."""
+    line and the scheduler, the same on all workers. ``time``: how many times the scheduler has been stepped."""
 
     place: int
     time: int

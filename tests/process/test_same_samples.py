@@ -22,6 +22,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 run = paceline.init()
 model, optimizer, loader = run.wrap(model, optimizer, DataLoader(TensorDataset(x, sides), 4))
 scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0)
+other_scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
 before = torch.ones(2)
 choice = random.Random(2 - run.is_main)  # before the third epoch, worker 0 draws numbers below 0.5, worker 1 above
 for epoch in range(3):
@@ -41,6 +42,9 @@ for epoch in range(3):
     if "plateau" in kind:
         loss = epoch * side[0].item()  # rises on one worker, and falls on the other
         scheduler.step(run.mean(loss) if kind == "plateau of mean" else loss)
+    if kind == "two schedulers":
+        for one, loss in ((other_scheduler, -epoch), (scheduler, epoch)):
+            one.step(float(loss))
 """
 
 
@@ -54,6 +58,7 @@ for epoch in range(3):
         pytest.param("random", None, marks=pytest.mark.long),
         ("plateau", "get different learning rates from ReduceLROnPlateau"),
         pytest.param("plateau of mean", None, marks=pytest.mark.long),
+        pytest.param("two schedulers", None, marks=pytest.mark.long),
     ],
 )
 def test_workers_that_decide_by_their_own_losses_are_told(kind: str, said: str | None, runner: Runner) -> None:
