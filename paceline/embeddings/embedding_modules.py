@@ -44,7 +44,7 @@ class Embedding(nn.Module):
     def __init__(
         self,
         embedding_dim: int,
-        *,
+        *_as_in_torch: int,
         padding_idx: int | None = None,
         admit: int = 0,
         distinct_ids: int = DISTINCT_IDS,
@@ -53,6 +53,12 @@ class Embedding(nn.Module):
         dtype: torch.dtype | None = None,
     ) -> None:
         super().__init__()
+        if _as_in_torch:
+            raise ConfigError(
+                f"{type(self).__name__} takes the width of its rows, but no number of rows",
+                why="it has a row for every 64-bit id",
+                fix=f"paceline.{type(self).__name__}({_as_in_torch[0]})",
+            )
         if isinstance(padding_idx, str):
             fix = f"padding_idx=int(paceline.ids({padding_idx!r}))"
             raise ConfigError(f"padding_idx is {padding_idx!r}; it must be an id, not a text", fix=fix)
@@ -173,7 +179,7 @@ class EmbeddingBag(Embedding):
     def __init__(
         self,
         embedding_dim: int,
-        *,
+        *_as_in_torch: int,
         mode: str = "mean",
         padding_idx: int | None = None,
         include_last_offset: bool = False,
@@ -185,6 +191,7 @@ class EmbeddingBag(Embedding):
     ) -> None:
         super().__init__(
             embedding_dim,
+            *_as_in_torch,
             padding_idx=padding_idx,
             admit=admit,
             distinct_ids=distinct_ids,

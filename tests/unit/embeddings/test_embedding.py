@@ -198,6 +198,8 @@ def test_what_cannot_work_is_refused() -> None:
         table(torch.rand(3))
     with pytest.raises(ConfigError, match="cannot be copied"):
         copy.deepcopy(table)
+    with pytest.raises(ConfigError, match=r"paceline.EmbeddingBag\(16\)"):
+        paceline.EmbeddingBag(1000, 16)
     saved = optim.Adam(table.parameters())
     saved.step()
     half = paceline.Embedding(DIM)
