@@ -34,6 +34,7 @@ from paceline.engine.checkpoint.safetensors import StreamedFile, Tensor, Unusabl
 from paceline.errors import ConfigError, HostError
 
 ROWS = "rows"  # prefix of the checkpoint files that hold embedding rows (saved_rows.py)
+_NEEDED = "needed"  # this file exists beside the checkpoints if they have results that the script has not saved
 _FORMAT = 1
 _MANIFEST = "manifest.json"
 _NEW, _OLD = ".new-", ".old-"
@@ -130,6 +131,15 @@ class Checkpoints:
         if self._last is not None:
             with contextlib.suppress(OSError, HostError):
                 self._delete([path for path in self.paths() if path != self._last])
+
+    def mark_needed(self) -> None:
+        """Makes ``clear_unless_needed`` keep the checkpoints, in any process. Ignores errors."""
+        with contextlib.suppress(OSError):
+            (self.directory / _NEEDED).touch()
+
+    def clear_unless_needed(self) -> None:
+        if not (self.directory / _NEEDED).exists():
+            self.clear()
 
     def clear(self) -> None:
         """Deletes all checkpoints. Ignores errors."""

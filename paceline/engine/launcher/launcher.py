@@ -74,7 +74,6 @@ class Launcher:
         self._coordinator, self._answers = coordinator, ScaleAnswers(job, coordinator)
         self._saver = Saver(Checkpoints(reports.directory, job.keep or 2), job.workers, reports.note, first_saved(job))
         self._checks, self._rows = ScriptChecks(), RowReports(self._saver, setup.resume)
-        self.has_unsaved_rows = False  # True if the run is done, and only its checkpoint has the embeddings' rows
         self._stops = 0  # number of handled requests to stop the run
         self._abandoned = ""  # why another thread has asked to end the run as failed; "" if none has
         self._failure: Failure | None = None  # the run's first failure
@@ -130,7 +129,7 @@ class Launcher:
 
     def _warn_of_unsaved_rows(self) -> None:
         if text := warning_of_unsaved_rows(self._job, self._reports.directory, self._reports.trained_s):
-            self.has_unsaved_rows = True
+            Checkpoints(self._reports.directory).mark_needed()
             self._reports.alarm(text)
 
     # --- the loop ---

@@ -136,8 +136,8 @@ def run_local(
             f"no worker has written the trained weights to {job.leave}",
             why="the last worker was killed before it wrote the weights, or run.wrap was called without a model",
         )
-    if not (job.keeps_checkpoints or launcher.has_unsaved_rows):
-        Checkpoints(directory).clear()
+    if not job.keeps_checkpoints:
+        Checkpoints(directory).clear_unless_needed()
     assert reports.summary is not None
     return reports.summary
 

@@ -192,7 +192,7 @@ class Hand:
         if self._rules.beat.has_ended or self._rules.stops:
             self._order.forget()
         if self._has_finished and not decode_job(self._order.job).keeps_checkpoints:
-            Checkpoints(self._directory).clear()
+            Checkpoints(self._directory).clear_unless_needed()
 
     @property
     def _has_finished(self) -> bool:
