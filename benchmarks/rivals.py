@@ -78,7 +78,7 @@ WAYS = {
     for way in (
         Way("one", "one process", "apart", workers=1),
         Way("one_best", "one process, fused, memory kept", "apart", workers=1, fused=True, keeps=True),
-        Way("threads", "the same with 2 threads", "apart", workers=1, fused=True, keeps=True, threads=2),
+        Way("threads", "one process with 2 threads", "apart", workers=1, fused=True, keeps=True, threads=2),
         Way("ceiling", "two processes that share nothing", "apart"),
         Way("ceiling_fused", "the same, AdamW(fused=True)", "apart", fused=True),
         Way("ddp", "DistributedDataParallel, gloo", "ddp"),

@@ -8,7 +8,9 @@ A batch has 512 samples of 26 ids, by Zipf's law. A row has 16 floats and Adagra
 that has its id. Ways with servers have two workers. All processes have one thread, and two cores together.
 
 As in ``one_host.py``, a round gives each way a short slice, one after the other. Ways that do not fit into the memory
-together are measured in several groups. The files are in TMPDIR: 17 GB for 10^8 rows.
+together are measured in several groups. The files are in TMPDIR: 17 GB for 10^8 rows. Once the
+files of a group exceed a tenth of the memory, Linux keeps writing them to disk, which slows all its ways with files. So
+measure only one such way with 10^7 rows.
 """
 
 from __future__ import annotations
