@@ -10,7 +10,7 @@ import pytest
 
 from tests import readme
 
-_TABLE = re.compile(r"^\| (?:Message|消息) \|.*\n\|[-|]+\|\n((?:\|.*\n)+)", re.MULTILINE)
+_TABLE = re.compile(r"^\| (?:The message contains|消息) \|.*\n\|[-|]+\|\n((?:\|.*\n)+)", re.MULTILINE)
 
 
 def quoted(page: str) -> list[str]:
