@@ -174,6 +174,7 @@ def test_two_owners_find_more_late_payments_than_the_bank_alone(runner: Runner) 
     assert late / 2 < expected < late * 2  # with the class weight left in, it would be tenfold
 
 
+@pytest.mark.long
 def test_notebook_trains_on_two_workers_and_shows_the_loss(runner: Runner) -> None:
     cells = json.loads((EXAMPLES / "notebook.ipynb").read_text(encoding="utf-8"))["cells"]
     code = ["".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"]

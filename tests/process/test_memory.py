@@ -33,6 +33,7 @@ for (x,) in loader:
 PLAN = ("--workers", "2", "--layout", "pipeline:2", "--dry-run")
 
 
+@pytest.mark.long
 def test_dry_run_tells_what_each_process_needs_and_leaves_nothing(runner: Runner) -> None:
     """Also where the script reads a value of the model, which the plan has not computed."""
     runner.write("train.py", SCRIPT.replace("    loss.backward()", "    print(loss.item())\n    loss.backward()"))

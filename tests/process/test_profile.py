@@ -3,6 +3,8 @@
 import gzip
 import json
 
+import pytest
+
 from tests.process.runner import Runner
 
 TRAINS = """
@@ -49,6 +51,7 @@ def test_trace_shows_the_phases_of_both_workers_in_order_on_one_axis(runner: Run
         assert max(begin, other_begin) < min(end, other_end), "a step ended before both workers had begun it"
 
 
+@pytest.mark.long
 def test_run_without_a_step_after_the_warm_up_says_why_there_is_no_trace(runner: Runner) -> None:
     ended = runner.run(TRAINS, "--profile", "2", "--steps", "3")
     assert ended.code == 0, ended.err

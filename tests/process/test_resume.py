@@ -420,6 +420,7 @@ for epoch in range(4):
 """
 
 
+@pytest.mark.long
 def test_what_a_script_prints_and_saves_for_epochs_that_it_repeats_is_left_out(runner: Runner) -> None:
     first = runner.run(PRINTING, "--workers", "1", "--steps", "20", "--checkpoint-every", "20")
     ended = resumed(runner, first, "--steps", "99")
@@ -455,6 +456,7 @@ print("weight", weight.item())
 """
 
 
+@pytest.mark.long
 def test_a_run_with_a_schedule_of_numpy_and_a_loss_of_nan_is_resumed(runner: Runner) -> None:
     expected = runner.run(UNUSUAL)
     first = runner.run(UNUSUAL, "--checkpoint-every", "3", "--steps", "3")
@@ -466,7 +468,11 @@ def test_a_run_with_a_schedule_of_numpy_and_a_loss_of_nan_is_resumed(runner: Run
 
 @pytest.mark.parametrize(
     ("before", "then"),
-    [("sync", "local:3"), ("local:3", "sync"), pytest.param("async", "local:3", marks=pytest.mark.long)],
+    [
+        pytest.param("sync", "local:3", marks=pytest.mark.long),
+        ("local:3", "sync"),
+        pytest.param("async", "local:3", marks=pytest.mark.long),
+    ],
 )
 def test_at_another_pace_the_optimizer_and_the_steps_continue(before: str, then: str, runner: Runner) -> None:
     """A single worker trains as one process does at every pace."""
@@ -545,6 +551,7 @@ for fold in range(3):
 """
 
 
+@pytest.mark.long
 def test_a_run_is_resumed_between_two_models(runner: Runner) -> None:
     """The last step before the ``break`` is that of the checkpoint. The second model is not in it."""
     expected = runner.run(FOLDS, "--workers", "1").out.splitlines()[:3]
@@ -555,6 +562,7 @@ def test_a_run_is_resumed_between_two_models(runner: Runner) -> None:
     assert ended.summary["steps"] == 12
 
 
+@pytest.mark.long
 def test_a_resumed_run_that_has_taken_all_its_steps_takes_no_other(runner: Runner) -> None:
     first = runner.run(GLOBAL_BATCH, "--checkpoint-every", "10", "--steps", "10")
     ended = resumed(runner, first)
@@ -590,7 +598,7 @@ for epoch in range(8):
 """
 
 
-@pytest.mark.parametrize("decides", ["alone", "mean"])
+@pytest.mark.parametrize("decides", ["alone", pytest.param("mean", marks=pytest.mark.long)])
 def test_a_resumed_script_that_stops_early_by_its_own_loss_is_told_why(decides: str, runner: Runner) -> None:
     first = runner.run(STOPPING, "--checkpoint-every", "22", "--steps", "22", args=[decides])
     ended = resumed(runner, first, "--steps", "99")

@@ -108,6 +108,7 @@ def test_trial_of_a_script_that_never_trains_ends(runner: Runner) -> None:
     assert "ConfigError: the script has not begun to train" in ended.err
 
 
+@pytest.mark.long
 def test_dry_run_changes_no_file_and_starts_no_tracker(runner: Runner) -> None:
     command = ("run", "--workers", "2", "--layout", "pipeline:2", "--dry-run", "train.py")
     script = WRITES + TRAINS.replace("Linear(10, 1)", "Sequential(nn.Linear(10, 10), nn.Linear(10, 1))")

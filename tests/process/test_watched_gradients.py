@@ -23,6 +23,7 @@ for step in range(14):
 """
 
 
+@pytest.mark.long
 def test_norms_of_all_workers_are_recorded_and_growth_is_told_with_the_layer(runner: Runner) -> None:
     ended = runner.run(GROWS, "--watch-gradients", "2")
     assert ended.code == 0, ended.err

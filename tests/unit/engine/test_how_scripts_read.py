@@ -350,6 +350,7 @@ def test_a_worker_without_a_batch_of_a_loader_that_is_read_for_ever_raises() -> 
         run_job(body)
 
 
+@pytest.mark.long
 def test_a_worker_may_have_no_batch_in_any_epoch() -> None:
     def body(run: Any) -> int:
         weight = Weight()

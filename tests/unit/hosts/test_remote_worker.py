@@ -390,6 +390,7 @@ def test_only_workers_that_share_their_data_are_told_to_wrap_a_loader(kind: str,
     assert ("warning: no data loader is wrapped" in told(heard)) is (kind == "shared")
 
 
+@pytest.mark.long
 def test_an_evaluation_may_have_any_number_of_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each batch is reported to the coordinator, with the next call or before."""
     monkeypatch.setattr(wire, "MAX_BODY", 2**16)
