@@ -41,7 +41,7 @@ def test_workers_train_as_one_process_with_a_sparse_embedding(runner: Runner, op
 
 
 @pytest.mark.parametrize(
-    "pace", ["sync", "async", pytest.param("quorum:2", marks=long), pytest.param("bounded:2", marks=long)]
+    "pace", ["sync", *(pytest.param(one, marks=long) for one in ("async", "quorum:2", "bounded:2"))]
 )
 def test_no_gradient_is_lost_or_applied_twice_when_processes_are_killed(runner: Runner, pace: str) -> None:
     options = "--workers", "3", "--servers", "2", "--pace", pace, "--restarts", "9"
@@ -65,6 +65,7 @@ def test_a_mutant_whose_servers_skip_one_gradient_fails(runner: Runner) -> None:
         result(ended, 2)
 
 
+@long
 def test_a_stopped_run_continues_with_another_number_of_servers_to_the_same_bits(runner: Runner) -> None:
     straight = result(runner.paceline("run", "--workers", "2", "--run-dir", "straight", TWINS, "3"), 3)
     stopped = runner.paceline("run", "--workers", "2", "--servers", "3", TWINS, "3", "stop@20")

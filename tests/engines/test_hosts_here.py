@@ -25,6 +25,7 @@ def test_workers_on_this_machine_train_without_ssh(runner: Runner) -> None:
     assert (ended.summary["status"], ended.summary["workers"], ended.summary["bytes_sent"]) == ("done", 2, 0)
 
 
+@pytest.mark.long
 def test_without_the_command_ssh_the_run_says_so(runner: Runner) -> None:
     runner.write("train.py", TRAIN)
     ended = runner.start("-m", "paceline", "run", "--hosts", "node7", "train.py", PATH=str(runner.folder)).end()

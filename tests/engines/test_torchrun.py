@@ -176,7 +176,8 @@ def test_one_process_of_torchrun_has_options_and_checkpoints(runner: Runner) -> 
         assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
 
 
-@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("workers", [1, 2])
 def test_a_model_whose_layers_two_ranks_have_trains_as_in_one_process(workers: int, runner: Runner) -> None:
     runner.write("train.py", TRAIN)
     ranks = ["--standalone", "--nproc-per-node", str(2 * workers)]

@@ -46,6 +46,7 @@ while True:
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "told", "then"),
     [

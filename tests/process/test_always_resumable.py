@@ -73,6 +73,7 @@ def test_after_all_its_processes_were_killed(pace: str, runner: Runner) -> None:
     resumed(runner, killed, killed.metrics[-1]["epoch"] + 2)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("fails", "rank", "options"),
     [

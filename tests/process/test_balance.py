@@ -61,8 +61,9 @@ def test_a_killed_worker(options: list[str], runner: Runner) -> None:
     check(ended, ended)
 
 
-@pytest.mark.parametrize("then", ["", pytest.param("--workers 2", marks=pytest.mark.long)])
-@pytest.mark.parametrize("dies", [pytest.param("lives", marks=pytest.mark.long), "dies"])
+@pytest.mark.long
+@pytest.mark.parametrize("then", ["", "--workers 2"])
+@pytest.mark.parametrize("dies", ["lives", "dies"])
 def test_a_resumed_run(dies: str, then: str, runner: Runner) -> None:
     runner.write("counting.py", COUNTING)
     prepare(runner, [1])

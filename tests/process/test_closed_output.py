@@ -31,6 +31,7 @@ CASES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("line", CASES.values(), ids=CASES)
 def test_a_training_outlives_its_output(tmp_path: Path, line: str) -> None:
     (tmp_path / "train.py").write_text(TRAIN)

@@ -14,13 +14,14 @@ SAMPLES, EPOCHS, KILLS = 600, 2, 4
 WRAP = "optimizer, loader = run.wrap(optimizer, loader)\n"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "loaders"),
     [
         ("--pace async --assign lease", 0),
-        pytest.param("--pace async --assign lease", 1, marks=pytest.mark.long),
-        pytest.param("--pace sync", 0, marks=pytest.mark.long),
-        pytest.param("--pace quorum:1", 0, marks=pytest.mark.long),
+        ("--pace async --assign lease", 1),
+        ("--pace sync", 0),
+        ("--pace quorum:1", 0),
     ],
 )
 def test_each_sample_counts_once_an_epoch(options: str, loaders: int, runner: Runner) -> None:

@@ -1,9 +1,12 @@
 """examples/delays.py learns from made flights, with the weather and the airport in processes of their own."""
 
+import pytest
+
 from tests.process.flights import make_flights
 from tests.process.runner import ROOT, Runner
 
 
+@pytest.mark.long
 def test_three_owners_learn_that_wind_delays_flights(runner: Runner) -> None:
     (runner.folder / "examples").symlink_to(ROOT / "examples")
     options = ["--workers", "1", "--apart", "weather,airport"]

@@ -58,15 +58,16 @@ def test_linear_on_five_workers_draws_the_curve_of_one_process(runner: Runner) -
     assert (runner.folder / answer["run"] / "plots" / "linear.png").is_file()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "options"),
     [
-        pytest.param("images", ["--epochs", "6"], marks=pytest.mark.long),
+        ("images", ["--epochs", "6"]),
         ("tumours", ["--epochs", "5"]),
-        pytest.param("sensors", ["--epochs", "5"], marks=pytest.mark.long),
-        pytest.param("exercises", [], marks=pytest.mark.long),
-        pytest.param("cancelled", [], marks=pytest.mark.long),
-        pytest.param("topics", [], marks=pytest.mark.long),
+        ("sensors", ["--epochs", "5"]),
+        ("exercises", []),
+        ("cancelled", []),
+        ("topics", []),
     ],
 )
 def test_the_network_beats_the_baseline(name: str, options: list[str], runner: Runner) -> None:

@@ -121,6 +121,7 @@ def test_difference_from_one_process_is_told(kind: str, said: str, runner: Runne
     assert said in told
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "kind", ["mean", "sum of a batch", "processes", "accumulation", "clipping", "evaluated", "average of all"]
 )

@@ -10,10 +10,9 @@ import torch
 from benchmarks import gpu
 from benchmarks.gpu_training import JOBS
 
-_LONG = [pytest.param(part, marks=pytest.mark.long) for part in ("equal", "death", "gpt", "resnet")]
 
-
-@pytest.mark.parametrize("part", ["nccl", *_LONG])
+@pytest.mark.long
+@pytest.mark.parametrize("part", ["nccl", "equal", "death", "gpt", "resnet"])
 def test_each_part_works_on_the_cpu(part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("GPU_WORKERS", "GPU_DEVICE", "PACELINE_GROUPS"):
         monkeypatch.setenv(name, "")  # and what the benchmark sets is gone afterwards

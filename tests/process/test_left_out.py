@@ -115,6 +115,7 @@ AFTER_THE_WRAPS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("what", AFTER_THE_WRAPS)
 def test_what_is_forgotten_after_the_wraps_is_told(what: str, runner: Runner) -> None:
     does, said = AFTER_THE_WRAPS[what]

@@ -7,6 +7,8 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from tests.patience import patience
 from tests.process.test_closed_output import TRAIN
 
@@ -28,6 +30,7 @@ def members(group: int) -> list[int]:
     return found
 
 
+@pytest.mark.long
 def test_all_processes_stop_and_continue_together(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(TRAIN.replace("for (x,) in loader:", "for (x,) in [*loader] * 200:"))
     command = [sys.executable, "-m", "paceline", "run", "--workers", "2", "train.py"]

@@ -25,6 +25,7 @@ for step in range(8):
 PHASES = ["paceline: exchange gradients", "paceline: wait for others", "paceline: update parameters"]
 
 
+@pytest.mark.long
 def test_trace_shows_the_phases_of_both_workers_in_order_on_one_axis(runner: Runner) -> None:
     ended = runner.run(TRAINS, "--profile", "2")
     assert ended.code == 0, ended.err

@@ -375,10 +375,11 @@ if run.is_main:
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "sizes"),
     [
-        pytest.param("--pace async", "47", marks=pytest.mark.long),
+        ("--pace async", "47"),
         ("--pace sync --assign hash", "4"),
     ],
 )
@@ -466,12 +467,13 @@ def test_a_run_with_a_schedule_of_numpy_and_a_loss_of_nan_is_resumed(runner: Run
     assert ended.out.splitlines()[0] == expected.out.splitlines()[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("before", "then"),
     [
-        pytest.param("sync", "local:3", marks=pytest.mark.long),
+        ("sync", "local:3"),
         ("local:3", "sync"),
-        pytest.param("async", "local:3", marks=pytest.mark.long),
+        ("async", "local:3"),
     ],
 )
 def test_at_another_pace_the_optimizer_and_the_steps_continue(before: str, then: str, runner: Runner) -> None:
@@ -598,7 +600,8 @@ for epoch in range(8):
 """
 
 
-@pytest.mark.parametrize("decides", ["alone", pytest.param("mean", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("decides", ["alone", "mean"])
 def test_a_resumed_script_that_stops_early_by_its_own_loss_is_told_why(decides: str, runner: Runner) -> None:
     first = runner.run(STOPPING, "--checkpoint-every", "22", "--steps", "22", args=[decides])
     ended = resumed(runner, first, "--steps", "99")

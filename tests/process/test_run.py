@@ -366,6 +366,7 @@ def test_processes_are_called_by_what_they_are(runner: Runner) -> None:
         assert zygote == "name paceline:zygote [b'paceline:zygote']"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("groups", "told"), [("gloo", "SGD · gradients by gloo"), ("off", "shared memory (no NCCL: PACELINE_GROUPS=off)")]
 )

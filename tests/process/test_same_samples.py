@@ -48,6 +48,7 @@ for epoch in range(3):
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "said"),
     [

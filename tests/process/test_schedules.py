@@ -81,7 +81,8 @@ def test_rates_stay_those_of_one_process_when_all_workers_are_killed(runner: Run
     assert len(list(ended.folder.glob("died-*"))) == 2
 
 
-@pytest.mark.parametrize("wrapped", ["", pytest.param("wrapped", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("wrapped", ["", "wrapped"])
 def test_rates_stay_those_of_one_process_when_a_run_is_resumed(wrapped: str, runner: Runner) -> None:
     first = runner.run(SCRIPT, "--checkpoint-every", "25", "--steps", "25", args=[wrapped])
     assert first.code == 0, first.err

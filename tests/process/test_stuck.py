@@ -89,6 +89,7 @@ def test_who_does_not_get_on_is_replaced(faults: str, options: str, runner: Runn
     assert ended.log(1).splitlines()[-1] == "the end"
 
 
+@pytest.mark.long
 def test_who_computes_between_its_steps_is_left_alone(runner: Runner) -> None:
     ended = runner.run(STUCK, "--hang-timeout", "1", args=["evaluates"])
     assert ended.code == 0, ended.err

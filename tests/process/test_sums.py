@@ -206,7 +206,8 @@ print("seen", seen)
 """
 
 
-@pytest.mark.parametrize("end", [("--epochs", "2"), pytest.param(("--steps", "6"), marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("end", [("--epochs", "2"), ("--steps", "6")])
 def test_a_run_that_is_resumed_after_its_end_has_new_sums(end: tuple[str, str], runner: Runner) -> None:
     """The script has gone on to its own end, and has called ``run.sum`` for epochs that were not trained."""
     first = runner.run(AFTER_EACH_EPOCH, "--workers", "2", "--checkpoint-every", "2", *end)

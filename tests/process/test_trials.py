@@ -103,6 +103,7 @@ def test_trial_of_a_plan_leaves_no_file_no_process_and_no_tracker(runner: Runner
     assert memory_bytes > 5e7  # torch alone takes more
 
 
+@pytest.mark.long
 def test_trial_of_a_script_that_never_trains_ends(runner: Runner) -> None:
     ended = leaves_all_as_it_was(runner, (), "import time; time.sleep(1000)", "-c", f"{SOON}{MEASURED}")
     assert "ConfigError: the script has not begun to train" in ended.err

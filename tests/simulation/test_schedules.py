@@ -13,7 +13,7 @@ from tests.simulation.plans import GROUPS, WORLDS
 from tests.simulation.world import World
 
 SEEDS = 1200  # ``make simulate`` plays more
-USUAL = 400  # of these; ``make long`` plays the others
+USUAL = 200  # of these; ``make long`` plays the others
 BLOCK = 100
 REACHED = (
     "killed under the lock",

@@ -66,6 +66,7 @@ def test_number_of_workers_is_measured_once_for_a_script_and_its_arguments(capsy
     assert machine.run(workers="auto").workers == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("stale", "pace"), [(1.15, "sync"), (1.3, "async")])
 def test_pace_is_async_only_if_clearly_faster(stale: float, pace: str) -> None:
     machine = Machine({1: 10, 2: 17, 3: 17}, stale)

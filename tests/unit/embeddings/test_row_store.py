@@ -78,6 +78,7 @@ def test_a_step_equals_torchs_on_the_rows_that_it_uses(optimizer: RowOptimizer) 
     assert (store.applied, store.steps) == (24, 8)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("optimizer", CASES, ids=name_of)
 def test_the_bits_do_not_depend_on_the_number_of_stores(optimizer: RowOptimizer) -> None:
     one, three = [RowStore(SPEC, None)], [RowStore(SPEC, None) for _ in range(3)]

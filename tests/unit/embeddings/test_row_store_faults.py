@@ -104,6 +104,7 @@ def steps(numbers: list[int], optimizer: Any = SPARSE_ADAM, size: int = 700) -> 
     return work
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("spec", "prepare", "work"),
     [

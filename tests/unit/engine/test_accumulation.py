@@ -147,6 +147,7 @@ def test_gradients_dropped_at_the_next_pass_weigh_nothing(how: str, elsewhere: b
     close(run_job(body, elsewhere=elsewhere), one_process([first, first]))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("elsewhere", [False, True])
 @pytest.mark.parametrize("where", ["before backward", "behind it", "before zero_grad"])
 @pytest.mark.parametrize("how", ZEROING)

@@ -44,7 +44,7 @@ CASES = [(2, 0, 1, 0.0), (3, 0, 1, 0.05), (2, 0, 2, 0.0), (2, 1, 1, 0.0)]
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(("workers", "servers", "accumulate", "clip"), CASES)
-@pytest.mark.parametrize("places", ["one host", "two hosts", "a host each"])
+@pytest.mark.parametrize("places", ["one host", "two hosts", pytest.param("a host each", marks=pytest.mark.long)])
 def test_equals_one_process_on_the_global_batch(
     workers: int, servers: int, accumulate: int, clip: float, places: str
 ) -> None:
@@ -82,6 +82,7 @@ def train_on_two(run: Any, model: nn.Module, batch: int) -> Any:
     return [p.detach().clone() for p in model.parameters()], sizes
 
 
+@pytest.mark.long
 def test_two_loaders_together_keep_equal_batches() -> None:
     model = make_model()
     found = run_job(lambda run: train_on_two(run, copy.deepcopy(model), BATCH), balance=True, slow="1:20x")

@@ -282,6 +282,7 @@ SCRIPTS = (
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_any_number_of_workers_trains_the_bits_of_one_process_that_averages_the_batches(script: type[Script]) -> None:
     with warnings_told() as told:

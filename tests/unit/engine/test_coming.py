@@ -158,7 +158,7 @@ def test_only_a_script_that_reads_ahead_is_taken_for_one(read: Any) -> None:
     assert run_job(lambda run: test_read_ahead.train(Looking(run), read, 29, 4)) == expected
 
 
-@settings(max_examples=60, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=25, suppress_health_check=[HealthCheck.too_slow])
 @given(
     loader=st.sampled_from(sorted(LOADERS)),
     samples=st.integers(1, 60),

@@ -176,6 +176,7 @@ either_kind = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.sampled
 @either_kind
 @pytest.mark.parametrize("elsewhere", [False, True])
 @pytest.mark.parametrize("ranks", [(0,), (0, 1)], ids=["worker 0", "all"])

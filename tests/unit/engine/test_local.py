@@ -96,6 +96,7 @@ def by_hand(
     return shared
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers", [2, 3])
 @pytest.mark.parametrize("servers", [0, 2])
 @pytest.mark.parametrize("samples", [BATCH * 12, UNEVEN])

@@ -217,6 +217,7 @@ def find_rate(run: Any, workers: int = 1) -> list[float]:
     return torch.cat([parameter.detach().flatten() for parameter in model.parameters()]).tolist()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("workers", "told"),
     [

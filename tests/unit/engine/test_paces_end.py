@@ -189,6 +189,7 @@ def test_a_low_loss_at_the_end_of_a_pass_ends_training_for_all(servers: int, pac
     pushes_of(results)
 
 
+@pytest.mark.sampled
 @every_pace
 @servers_or_none
 def test_patience_runs_out_for_all_after_the_same_pass(servers: int, pace: Pace) -> None:
@@ -200,6 +201,7 @@ def test_patience_runs_out_for_all_after_the_same_pass(servers: int, pace: Pace)
     pushes_of(results)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("pace", [p for p in PACES if p not in (Async(3), Local(3), Local(4, 0.7, 0.9))], ids=str)
 def test_a_look_in_mid_pass_ends_training_for_all(pace: Pace) -> None:
     """The loss is checked every CHECK_ROUNDS rounds, or after as many pushes of each worker."""
@@ -231,6 +233,7 @@ def test_ctrl_c_ends_training_for_all(servers: int, pace: Pace) -> None:
     assert "not ended" not in results
 
 
+@pytest.mark.sampled
 @every_pace
 @servers_or_none
 def test_all_workers_have_the_same_parameters_after_ctrl_c(servers: int, pace: Pace) -> None:

@@ -87,6 +87,7 @@ def train(
     return [float(value) for parameter in net.parameters() for value in parameter.detach().flatten()]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("read", "workers", "samples", "elsewhere"),
     [

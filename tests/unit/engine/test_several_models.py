@@ -220,6 +220,7 @@ def test_the_last_local_steps_without_a_loader_are_averaged(ends: str, servers: 
         assert ends != "at a barrier" or [before for _, before in results] == [-12.0] * 3
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize("pace", ["sync", "local:3"])
 @pytest.mark.parametrize(("script", "steps"), [(folds, 48), (distilled, 20), (adversaries, 15), (beside, 21)])
@@ -254,6 +255,7 @@ def test_two_optimizers_end_after_equally_many_steps(servers: int) -> None:
     assert run_job(body, steps=3, servers=servers, elsewhere=False) == [[3.0, 3.0]] * 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("pace", ["sync", "quorum:3", "bounded:1", "async"])
 def test_steps_end_training_in_a_later_model(pace: str) -> None:
     """The first fold has 12 steps, or as many samples. So the second one is ended in its middle."""

@@ -110,6 +110,7 @@ def test_values_that_are_not_numbers_are_refused(given: Any) -> None:
 # --- within training ---
 
 
+@pytest.mark.sampled
 @every_pace
 @pytest.mark.parametrize("workers", [2, 3])
 def test_a_validation_loss_and_an_early_stop_are_the_same_on_all(pace: Pace, workers: int) -> None:

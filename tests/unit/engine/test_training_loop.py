@@ -67,6 +67,7 @@ def test_every_sample_is_drawn_once_a_pass(workers: int, servers: int) -> None:
         assert together == list(range(22))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("steps", [1, 4, 6, 11])
 @pytest.mark.parametrize("workers", [1, 2, 3])
 def test_steps_ends_all_workers_in_the_same_round(workers: int, steps: int) -> None:

@@ -8,6 +8,7 @@ import socket
 import stat
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from paceline.config import Job
@@ -51,6 +52,7 @@ def test_hands_report_why_a_worker_has_ended_and_end_with_the_coordinator(tmp_pa
     assert not list(tmp_path.glob("*/hands/*/order.json"))
 
 
+@pytest.mark.long
 def test_a_leader_that_shuts_down_stops_its_coordinator_and_leaves_the_run_open(tmp_path: Path) -> None:
     machines = tuple(Machine(name, name, 1, "train.py", (), str(tmp_path / name)) for name in ("first", "second"))
     job, addresses = encode_job(Job("train")), (("127.0.0.1", 0), None)

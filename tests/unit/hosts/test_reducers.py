@@ -215,6 +215,7 @@ def test_rows_of_an_earlier_step_do_not_count_again(places: tuple[str, ...]) -> 
     assert apart == pytest.approx(one, rel=1e-12, abs=1e-12)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rank", [1, pytest.param(2, marks=pytest.mark.long)])  # who has connected tries again for long
 @pytest.mark.parametrize("kind", ["GradientShare", "AveragedShare", "Given", "Averaged"])
 def test_a_link_that_ends_between_two_of_them_makes_it_a_star(

@@ -445,6 +445,7 @@ def test_an_evaluation_within_an_epoch_has_no_weight(hosts: tuple[str, ...]) -> 
     assert run_job(body, elsewhere=True, hosts=hosts) == run_job(body, elsewhere=False)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 def test_the_optimizers_state_is_shown_and_loaded(hosts: tuple[str, ...]) -> None:
     def body(run: Any) -> tuple[float, float]:

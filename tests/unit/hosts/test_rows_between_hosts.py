@@ -190,7 +190,8 @@ def test_a_link_that_ends_as_rows_are_sent_makes_it_a_star(
     assert seen.left == 3
 
 
-@pytest.mark.parametrize("number", [pytest.param(-1, marks=pytest.mark.long), 40])
+@pytest.mark.long
+@pytest.mark.parametrize("number", [-1, 40])
 def test_rows_that_do_not_exist_are_not_stepped(number: int, monkeypatch: pytest.MonkeyPatch, seen: Seen) -> None:
     """A worker that sends them no longer averages for others. It sends its gradients to the coordinator, where they are
     checked."""

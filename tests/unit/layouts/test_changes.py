@@ -32,6 +32,7 @@ class Scaled(nn.Linear):
         return super().forward(x) * self.scale * self.config.scale * SCALE * float(os.environ.get("SCALE", "1"))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("where", ["attribute", "config", "variable", "environment"])
 def test_layers_read_what_the_script_has_changed(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Even if it cannot be watched, as the environment."""

@@ -69,6 +69,7 @@ class OverTime(nn.Module):
         return output
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("layer", "shape"), [(TopOfBatch, (8,)), (BySize, (8,)), (OneNoise, (8,)), (OverTime, (8, 5))])
 def test_layers_that_see_the_whole_batch_get_it_in_one_piece(
     layer: Callable[[], nn.Module], shape: tuple[int, ...]
@@ -189,6 +190,7 @@ def test_the_script_gets_the_gradients_that_it_asks_for() -> None:
     assert differs(around(), loop)[0] == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")  # torch says so without a layout, too
 @pytest.mark.parametrize("reentrant", [True, False])
 @pytest.mark.parametrize("where", ["in the model", "in __call__", "in forward"])

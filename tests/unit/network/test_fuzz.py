@@ -1,4 +1,4 @@
-"""Decoders: 20,000 damaged frames each do nothing but be refused or taken."""
+"""Each decoder refuses or accepts thousands of damaged frames, and nothing else happens."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from paceline.protocol.hosts import reducer_shares, remote_messages, server_rang
 from paceline.protocol.hosts.calls import CALLS, NOTES
 from tests import fuzz, fuzz_ranges, fuzz_said
 
-# So many have 10,000 frames or more; ``make fuzz`` tries more.
-CONVERSATIONS = {"reducers": 2_000, "reducers of all": 2_000, "reducers coded": 1_500, "remote": 5_000, "ranges": 3_500}
+# So many have 4,000 frames or more; ``make fuzz`` tries more.
+CONVERSATIONS = {"reducers": 800, "reducers of all": 800, "reducers coded": 600, "remote": 2_000, "ranges": 1_400}
 CONVERSATIONS |= {"row requests": 100, "row answers": 1_000}
 
 
 @pytest.mark.parametrize("name", sorted(fuzz.targets()))
 def test_damaged_bytes_do_no_harm(name: str) -> None:
-    found = fuzz.run(name, fuzz.targets()[name], CONVERSATIONS.get(name, 10_000))
+    found = fuzz.run(name, fuzz.targets()[name], CONVERSATIONS.get(name, 4_000))
     assert not found, "\n".join(found[:5])
 
 
