@@ -94,6 +94,10 @@ class Embedding(nn.Module):
     def extra_repr(self) -> str:
         return f"{self.embedding_dim}, rows={len(self.window.rows):,}"
 
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """Raises the rows' ConfigError before pickle fails at ``weight`` with a less helpful error."""
+        return self.window.rows.__reduce_ex__(protocol)
+
     @_disable_dynamo  # torch.compile calls this method without compiling it
     def _look_up(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:
         """Fetches the rows of ``ids`` into a small matrix. Returns each id's row index in it, the matrix, and the row

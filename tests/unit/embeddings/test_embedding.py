@@ -1,6 +1,7 @@
 """``paceline.Embedding`` has the same rows after the same steps as ``nn.Embedding`` on the ids that occur."""
 
 import copy
+import io
 import subprocess
 import sys
 from collections.abc import Callable
@@ -198,6 +199,8 @@ def test_what_cannot_work_is_refused() -> None:
         table(torch.rand(3))
     with pytest.raises(ConfigError, match="cannot be copied"):
         copy.deepcopy(table)
+    with pytest.raises(ConfigError, match="cannot be copied or pickled"):
+        torch.save(nn.Sequential(table), io.BytesIO())  # noqa: TID251
     with pytest.raises(ConfigError, match=r"paceline.EmbeddingBag\(16\)"):
         paceline.EmbeddingBag(1000, 16)
     saved = optim.Adam(table.parameters())
