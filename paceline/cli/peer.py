@@ -28,8 +28,9 @@ class PeerMachine:
         return cls(host, Station(environment, insecure=insecure).speeds(host, port))
 
     def speedups(self, found: Sequence[TrainingWay]) -> dict[str, tuple[float, float]]:
-        """Predicts the (lowest, highest) speedup of two machines for each gradient compression, relative to the fastest
-        ``sync`` configuration that was measured on this machine."""
+        """Predicts the speedup from adding a second machine. Returns codec name -> (lowest, highest) speedup.
+
+        The baseline is the fastest ``sync`` configuration that was measured on this machine alone."""
         if (way := fastest(found)) is None or way.step is None:
             return {}
         bytes_per_s, trip_s = 1e6 * self.speeds.both_mb_s, self.speeds.round_trip_s

@@ -28,7 +28,7 @@ class Keys:
     @classmethod
     def of(cls, columns: Any) -> Keys:
         """Accepts one column or a sequence of columns: lists, numpy arrays, tensors, or columns of pandas, polars or
-        arrow. Also accepts a data frame. Values are whole numbers, fractions, text, dates or times. Times are compared
+        arrow. Also accepts a data frame. Values are integers, floats, text, dates or times. Times are compared
         to the microsecond. None, NaN and empty texts are missing values."""
         if hasattr(columns, "columns"):
             columns = [columns[name] for name in columns.columns]

@@ -197,7 +197,8 @@ class Ledger:
         words[start + _END] = place + 1
 
     def _leases(self, worker: int, first: int, end: int) -> Iterator[int]:
-        """Yields the worker's reservations at positions ``[first, end)``, except batches that others have stolen."""
+        """Yields entries ``[first, end)`` of the worker's ring buffer of reserved batches. Skips each batch that
+        another worker has stolen."""
         words, start = self._words, self._start(worker)
         for place in range(first, end):
             lease = words[start + 4 + place % RING]

@@ -104,8 +104,9 @@ class RowStore:
         return self._read(wanted, self.table.locate(wanted))
 
     def read_changed(self, ids: Tensor, since: int) -> tuple[Tensor, Tensor, Tensor | None]:
-        """Reads only the rows that may have changed since step ``since``. Returns a mask of their ids, followed by the
-        two values that ``read`` returns for those ids.
+        """Reads only the rows that may have changed since step ``since``.
+
+        Returns ``(changed, *read(ids[changed]))``, where ``changed`` is a boolean mask over ``ids``.
         """
         wanted = _array(ids)
         places = self.table.locate(wanted)

@@ -77,8 +77,9 @@ class ProxyGradients:
         return pushing
 
     def receive_gradients(self, pushed: Pushed, *, encoded: bool = True) -> None:
-        """Prepares the worker's gradients for an optimizer step, or to compute their norm. ``pushed`` describes the
-        gradients. ``encoded``: the gradients are compressed if the run has a codec. Raises ConfigError."""
+        """Prepares the gradients that ``pushed`` describes for an optimizer step or a norm. Raises ConfigError.
+
+        Pass ``encoded=False`` if the worker has sent them uncompressed although the run has a codec."""
         self._push.scaled_by = pushed.factor
         if pushed.offers:
             self._offer(pushed.mask, pushed.rows)

@@ -1,6 +1,6 @@
-"""Divides parameters into equal shares, one for each process that updates them.
+"""Divides parameters into equal shards, one for each process that updates them.
 
-The result depends only on the parameters' sizes, so every process computes the same shares. Parameters are cut at
+The result depends only on the parameters' sizes, so every process computes the same shards. Parameters are cut at
 multiples of ALIGN values, since torch's fused kernels round differently at other offsets (measured: SGD cut at odd
 offsets was not bitwise equal, at multiples of 16 it was). Embedding tables with sparse gradients are cut between rows.
 
@@ -15,7 +15,7 @@ from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-ALIGN = 64  # shares begin at multiples of this many values: a multiple of every SIMD width and cache line
+ALIGN = 64  # shards begin at multiples of this many elements, which aligns them to SIMD vectors and cache lines
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +33,9 @@ def padded(size: int) -> int:
 
 
 def partition(sizes: Sequence[int], parts: int, *, grains: Sequence[int] = ()) -> tuple[tuple[Piece, ...], ...]:
-    """Divides parameters into ``parts`` contiguous shares, in order. ``sizes``: the number of values of each parameter.
+    """Divides parameters into ``parts`` contiguous shards, in order. ``sizes``: the number of values of each parameter.
 
-    Sizes are rounded up to multiples of ALIGN. Shares differ by at most ALIGN values, and may be empty. If ``grains``
+    Sizes are rounded up to multiples of ALIGN. Shards differ by at most ALIGN values, and may be empty. If ``grains``
     is given, parameter i is cut only at multiples of ``grains[i]``, which moves a cut by at most half of that.
     """
     assert parts >= 1, "no parts to cut into"

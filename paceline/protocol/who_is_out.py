@@ -1,5 +1,6 @@
-"""Decides which workers a step does not wait for (laws 2, 4, 5, 6 and 8 of ``rounds.py`` and ``deals.py``).
+"""Decides which workers a step does not wait for: those that have ended, have died, or wait at an epoch's end.
 
+The rules are in the docstrings of ``rounds.py`` (2, 4, 5 and 6) and ``deals.py`` (8).
 The functions are pure. ``memory/roll.py`` calls them under the run's lock, and writes the result to ``Board.out``.
 """
 

@@ -114,7 +114,7 @@ def _text(value: Any, name: str) -> str:
         return written(value) if isinstance(value, float) else str(value)
     raise ConfigError(
         f"{name} holds {type(value).__name__}, which cannot be a key",
-        why="a key is made of whole numbers, fractions, text, dates or times",
+        why="the values of a key must be numbers, text, dates or times",
     )
 
 

@@ -40,7 +40,7 @@ def no_data(frame: Any, empty: NDArray[np.int64], decimal: str) -> dict[int, str
         if not _is_unit(row, below, of_figures):
             break
         found[place] = _first(row)
-    # If a third of the rows or more are empty, they are only spacing, and do not mark where footnotes begin.
+    # An empty row can mark the start of the footnotes, but only if less than a third of all rows are empty.
     gaps = empty if 3 * len(empty) < len(frame) else empty[:0]
     notes = _notes(tail, rows.index[-_ROWS:], gaps, of_figures)
     rows = rows.drop(index=[*found, *notes]) if found or notes else rows

@@ -58,7 +58,8 @@ class CatchingUp:
 
     @property
     def is_through(self) -> bool:
-        """True once a resumed script has replayed all finished epochs, if the checkpoint was saved between epochs."""
+        """True once a resumed script has replayed all finished epochs. After a checkpoint from the middle of an epoch,
+        stays False until this worker takes part in the run's steps."""
         return self.resumed is not None and self.last is not None and not self.is_repeating
 
     def _had_begun_next(self) -> bool:

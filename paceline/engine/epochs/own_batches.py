@@ -33,7 +33,7 @@ class Batches:
         self._saving, self._parking, self._membership = parts.saving, parking, membership
         self._record, self._settling, self._gradients = parts.own_record, parts.settling, parts.batch_gradients
         self._marks = 0  # version counter of the gradients, as last reported; each backward pass changes it
-        self._held: dict[int, int] = {}  # loader -> number of batches read ahead, which the next step does not use
+        self._held: dict[int, int] = {}  # loader -> number of batches that the script prefetched but has not trained on
         self.sizes: list[int] = []  # batch size of each loader, 0 if unknown
         # ``dealt_anew``: loaders whose unfinished epoch is resharded, because the run resumed with another batch size.
         self.dealt_anew: dict[int, TrainedBatches] = {}

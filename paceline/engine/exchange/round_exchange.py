@@ -344,7 +344,7 @@ class Rounds(Meeting):
         return answer
 
     def awaits(self, worker: int) -> bool:
-        """True if ``worker`` waits for this worker's next gradient or norm request."""
+        """True if rank ``worker`` waits for this process in the next synchronous step, or for its gradient norm."""
         return self._pushing.is_awaited_by(worker, self.number + 1)
 
     def losses(self, number: int, contributors: tuple[int, ...]) -> tuple[float, float]:

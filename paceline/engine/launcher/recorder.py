@@ -62,7 +62,7 @@ class Recorder:
         self._lines = self._dropped = 0
         self.slow_worker = ""
         self.summary: events.Summary | None = None  # set by ``close``
-        first_s: float | None = None  # seconds from the run's start to its first metric; None for a new run
+        first_s: float | None = None  # ``time_s`` of the first metric from before the resume, if there is one
         self._samples_of_epochs = Counter[int]()  # epoch -> number of samples trained on before the resume
         for metric in events.read_records(metrics, events.Metric):
             self._count(metric)

@@ -44,7 +44,7 @@ class ServerLinks:
     def __init__(self, coordinator: Link, addresses: Mapping[int, tuple[str, int]]) -> None:
         self._changed = threading.Condition()
         self.mails: dict[int, Mail] = {server: Mail() for server in addresses}
-        # (server, optimizer, part) -> decodes received changes of the parameters, and adds them to the parameters.
+        # (server, optimizer, part) -> callback that decompresses a parameter delta and adds it to the parameters
         self.add: dict[tuple[int, int, int], Callable[[], None]] = {}
         self._came: dict[tuple[int, int, int], int] = {}  # (server, optimizer, part) -> step of the newest parameters
         self._tables: list[tuple[int, server_ranges.Newest]] = []  # (server, its message about changed rows)

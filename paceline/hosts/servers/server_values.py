@@ -37,7 +37,7 @@ class ServerRange:
         return ServerRange(tuple(blocks), spans_of(table, blocks), tables)
 
     def within(self, vector: str, start: int, stop: int) -> Iterable[tuple[int, int]]:
-        """Yields the parts of values ``[start, stop)`` of a flat vector that these servers store."""
+        """Yields each overlap of ``[start, stop)`` with these servers' ranges of the flat vector ``vector``."""
         for of, first, end in self.spans:
             if of == vector and max(first, start) < min(end, stop):
                 yield max(first, start), min(end, stop)

@@ -105,7 +105,7 @@ def is_inside(path: str, folder: str) -> bool:
 
 
 def environment() -> Environment:
-    """Lists this process's Python and all that its scripts can import, wherever it is installed."""
+    """Lists the files that another host needs to run this Python: the interpreter and all importable packages."""
     files, python = CopiedFiles(), os.path.realpath(getattr(sys, "_base_executable", sys.executable))
     files.add(python)
     standard = {os.path.realpath(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib")}

@@ -47,10 +47,10 @@ _BLOCKED_S = 600.0  # pause before retrying a worker that could not connect, as 
 
 
 class Hands(threading.Thread):
-    """The thread that starts workers through their machines' agents, and handles their losses.
+    """The thread that starts workers through the agent on each machine, and restarts or removes workers that fail.
 
-    ``reach`` starts an agent over SSH; None after a takeover, when the coordinator has no SSH access. Call ``close`` at
-    the end.
+    ``reach`` starts an agent over SSH. It is None after a failover, since the new coordinator has no SSH access. Call
+    ``close`` at the end.
     """
 
     def __init__(self, order: Order, line: HandLine, reach: Reach | None) -> None:

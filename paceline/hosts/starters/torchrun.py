@@ -1,7 +1,7 @@
-"""Joins processes that torchrun has started, or another starter that sets RANK and WORLD_SIZE, into one run.
+"""Forms one run from the processes started by torchrun, or by any tool that sets RANK and WORLD_SIZE.
 
-    rank 0 --starts--> the coordinator: launcher, and a listening proxy for each worker (torchrun_coordinator.py)
-       |  publishes the proxies' addresses in torch's store, at MASTER_ADDR:MASTER_PORT
+    rank 0 --starts--> the coordinator, which supervises the run, with a proxy for each worker (torchrun_coordinator.py)
+       |  rank 0 publishes the proxies' addresses in torch's store, at MASTER_ADDR:MASTER_PORT
        v
     every rank --link--> its proxy
 

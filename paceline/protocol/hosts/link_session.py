@@ -211,13 +211,13 @@ class Hello(msgspec.Struct, frozen=True, tag_field="t", tag=1, array_like=True):
     session: bytes  # a random ID of the session, which stays the same across reconnections
     attempt: int  # counts the attempts to connect; each opens both TCP connections
     lane: int  # 0 if the connecting side writes to this TCP connection, 1 if it reads from it
-    received: int  # number of the last message that the sender has received
+    received: int  # sequence number of the last message that the connecting side has received
     resumes: bool  # False for a new session
 
 
 class Welcome(msgspec.Struct, frozen=True, tag_field="t", tag=2, array_like=True):
     peer: Peer
-    received: int  # number of the last message that the sender has received
+    received: int  # sequence number of the last message that the listening side has received
 
 
 class Refused(msgspec.Struct, frozen=True, tag_field="t", tag=3, array_like=True):

@@ -32,10 +32,10 @@ REDUCER = "reducer"  # the only worker of a host updates its own parameters, aft
 
 
 class SendAverage(OfExchange, frozen=True, tag=65):
-    """Requests the average of this host's gradients for step ``number``. Answer: Shown.
+    """Asks a worker for its host's average gradient of step ``number``.
 
-    With an all-reduce between hosts (REDUCER), the worker first waits for the result. The answer then has the number of
-    bytes that the worker has sent to other hosts since the last answer, or None if the all-reduce was cancelled.
+    With an all-reduce between hosts (REDUCER), the worker first waits for it to finish. The worker replies with a
+    ``Shown`` message: the bytes sent to other hosts since its last reply, or None if the all-reduce was cancelled.
     """
 
     number: Number
