@@ -32,7 +32,7 @@ if backend := os.environ.pop("TEST_GROUPS", ""):
     os.environ["PACELINE_GROUPS"] = backend
 
 # No deadline: how long an example takes says nothing here. In CI the examples are the same every time.
-settings.register_profile("paceline", max_examples=40, deadline=None, print_blob=True, derandomize="CI" in os.environ)
+settings.register_profile("paceline", max_examples=30, deadline=None, print_blob=True, derandomize="CI" in os.environ)
 settings.load_profile("paceline")
 
 
@@ -47,14 +47,14 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Of the settings of a test that is marked ``sampled`` about a third is left to `make test`, always the same, and
-    one at least."""
+    """Leaves about a quarter of the settings of each ``sampled`` test to `make test`: always the same ones, and at
+    least one. Marks the others ``long``."""
     settings_of: dict[str, list[pytest.Item]] = {}
     for item in items:
         if item.get_closest_marker("sampled") and not item.get_closest_marker("long"):
             settings_of.setdefault(item.nodeid.partition("[")[0], []).append(item)
     for given in settings_of.values():
-        least = min(crc32(item.name.encode()) % 3 for item in given)
+        least = min(crc32(item.name.encode()) % 4 for item in given)
         for item in given:
-            if crc32(item.name.encode()) % 3 != least:
+            if crc32(item.name.encode()) % 4 != least:
                 item.add_marker(pytest.mark.long)

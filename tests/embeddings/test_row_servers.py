@@ -73,7 +73,8 @@ def test_a_stopped_run_continues_with_another_number_of_servers_to_the_same_bits
     assert result(runner.paceline("resume", "--servers", "2"), 3)["bits"] == straight["bits"]
 
 
-@pytest.mark.parametrize("pace", [pytest.param("sync", marks=long), "async"])
+@long
+@pytest.mark.parametrize("pace", ["sync", "async"])
 def test_lost_servers_end_the_run_and_it_continues_from_a_checkpoint_made_while_it_trained(
     runner: Runner, pace: str
 ) -> None:

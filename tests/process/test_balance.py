@@ -50,9 +50,8 @@ def check(first: Ended, ended: Ended) -> None:
     assert any("balance: worker 1 is" in event.get("text", "") for event in first.events)
 
 
-@pytest.mark.parametrize(
-    "options", [pytest.param([], marks=pytest.mark.long), ["--restarts", "0", "--min-workers", "1"]]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("options", [[], ["--restarts", "0", "--min-workers", "1"]])
 def test_a_killed_worker(options: list[str], runner: Runner) -> None:
     """It is replaced, or the others train on its batches."""
     runner.write("counting.py", COUNTING)

@@ -224,6 +224,7 @@ def test_other_sudden_deaths_are_named(runner: Runner) -> None:
     check(runner.run(DYING, "--restarts", "0", args=["segfault", "1"]), "worker", 1, "was killed by SIGSEGV")
 
 
+@pytest.mark.long
 def test_survivors_that_never_come_back_to_us_are_ended_too(runner: Runner) -> None:
     ended = runner.run(DYING, "--restarts", "0", args=["others stuck", "1"])
     assert "stuck" in ended.out.splitlines()

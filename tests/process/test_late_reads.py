@@ -48,15 +48,16 @@ if kind == "pruning":
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "is_told"),
     [
         ("norm", True),
-        pytest.param("pruning", True, marks=pytest.mark.long),
-        pytest.param("mean", False, marks=pytest.mark.long),
-        pytest.param("zero", False, marks=pytest.mark.long),
+        ("pruning", True),
+        ("mean", False),
+        ("zero", False),
         ("none", False),
-        pytest.param("another model", False, marks=pytest.mark.long),
+        ("another model", False),
     ],
 )
 def test_reads_after_the_step_are_told(kind: str, is_told: bool, runner: Runner) -> None:

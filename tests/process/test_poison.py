@@ -80,7 +80,8 @@ def test_the_others_norm_is_without_it(clipped: Ended, runner: Runner) -> None:
     assert found[1] == pytest.approx(wanted[1], rel=1e-6)
 
 
-@pytest.mark.parametrize("options", ["--pace sync", pytest.param("--pace bounded:2", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("options", ["--pace sync", "--pace bounded:2"])
 def test_after_three_in_a_row_another_takes_the_workers_place(options: str, runner: Runner) -> None:
     once = POISONED.replace("step in bad", "step in bad and not healthy")
     once = once.replace("run = paceline.init()", 'run = paceline.init()\nhealthy = (run.directory / "once").exists()')

@@ -511,6 +511,7 @@ print(*(parameter.item() for parameter in parameters))
 """
 
 
+@pytest.mark.long
 def test_after_ctrl_c_all_optimizers_have_trained_on_the_last_batch(runner: Runner) -> None:
     ended = resumed(runner, interrupted(runner, TWO_OPTIMIZERS, args=[], place=5))
     assert ended.out.splitlines()[0] == "16.0 16.0"

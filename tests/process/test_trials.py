@@ -94,6 +94,7 @@ def test_script_on_trial_sees_its_changes_and_nobody_else_does(runner: Runner, p
     assert ended.code == 0, ended.err
 
 
+@pytest.mark.long
 def test_trial_of_a_plan_leaves_no_file_no_process_and_no_tracker(runner: Runner, place: tuple[str, ...]) -> None:
     script = f"{TRAINS.partition('model =')[0]}if run.rank == 0:{indent(WRITES, '    ')}{TRAINS}"
     ended = leaves_all_as_it_was(runner, place, script, "-c", MEASURED)

@@ -124,6 +124,7 @@ def test_one_run_is_no_comparison() -> None:
         compare_runs(["train-sync", "runs/20260131-0901-train-sync"], {})
 
 
+@pytest.mark.long
 def test_with_batches_per_step_only_sync_is_compared(capsys: pytest.CaptureFixture[str]) -> None:
     engine = OneByOne()
     assert run_compare(["train.py"], {"batches_per_step": "4", "workers": "1,2"}, engine) == 0
