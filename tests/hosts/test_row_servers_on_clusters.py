@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
 import signal
 import subprocess
 import tempfile
@@ -96,9 +97,12 @@ def test_torchrun_continues_from_a_checkpoint_when_row_servers_are_lost(runner: 
 
 
 @pytest.fixture
-def ray_on(runner: Runner) -> Iterator[Callable[[Sequence[Host]], tuple[str, ...]]]:
+def ray_on(runner: Runner, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Sequence[Host]], tuple[str, ...]]]:
     """Starts a node of Ray on each host, and returns the start of a command that trains there."""
     pytest.importorskip("ray", reason="Ray is not installed (make long installs it)")
+    # Without these, the head node of Ray 2.60 requires a token if ~/.ray has one, and the other nodes send none.
+    monkeypatch.setenv("RAY_AUTH_MODE", "token")
+    monkeypatch.setenv("RAY_AUTH_TOKEN", secrets.token_hex(32))
     with tempfile.TemporaryDirectory(dir="/tmp") as short:  # the paths of Ray's sockets must be short
 
         def start(hosts: Sequence[Host]) -> tuple[str, ...]:
@@ -112,6 +116,15 @@ def ray_on(runner: Runner) -> Iterator[Callable[[Sequence[Host]], tuple[str, ...
 
         yield start
         runner.close()
+
+
+@long
+def test_a_run_without_the_token_of_its_ray_cluster_says_so(runner: Runner, some: Some, ray_on: Callable) -> None:
+    hosts = some(1)
+    ended = runner.start_in(hosts[0].inside, *ray_on(hosts), ORACLE, "found.json", RAY_AUTH_MODE="disabled").end()
+    assert ended.code != 0
+    assert "requires its authentication token" in ended.err
+    assert "Traceback" not in ended.err
 
 
 @long

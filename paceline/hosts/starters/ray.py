@@ -18,6 +18,7 @@ import os
 import signal
 import socket
 import sys
+import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -203,7 +204,13 @@ def _connect(ray: Any, job: Job) -> None:
         # Ray may find a cluster whose head node was killed, so this checks that the head node answers.
         _check_listens(named or ray._private.services.canonicalize_bootstrap_address("auto"))
         ray.init(address=named or "auto", **quiet)
-    except (OSError, ValueError, RuntimeError) as error:
+    except (OSError, ValueError, RuntimeError, ray.exceptions.RayError) as error:
+        # Ray 2.60 raises a ConnectionError, whose cause only quotes the AuthenticationError.
+        if "ray.exceptions.AuthenticationError" in "".join(traceback.format_exception(error)):
+            raise HostError(
+                f"the Ray cluster {f'at {named}' if named else 'on this machine'} requires its authentication token",
+                fix="set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN to what `ray get-auth-token` prints on the head node",
+            ) from None
         if named:
             raise HostError(
                 f"cannot connect to a Ray cluster at {named}: {str(error).strip().splitlines()[0]}",

@@ -74,5 +74,6 @@ def test_a_cluster_whose_head_was_killed_is_not_waited_for(monkeypatch: pytest.M
         dead.bind(("127.0.0.1", 0))  # nobody listens
         services = SimpleNamespace(canonicalize_bootstrap_address=lambda _: f"127.0.0.1:{dead.getsockname()[1]}")
         ray = SimpleNamespace(_private=SimpleNamespace(services=services), init=lambda **how: started.append(how))
+        ray.exceptions = SimpleNamespace(RayError=RuntimeError)
         _connect(ray, Job("a", engine="ray"))
     assert [how["address"] for how in started] == ["local"]
