@@ -14,7 +14,7 @@ from paceline.errors import ConfigError, warning
 from paceline.layouts.compare_batches import LEFT, SeenBatch, differing
 from paceline.layouts.forked_copy import CopyFailed, RunInCopy, aside
 from paceline.layouts.propose_layers import Chain
-from paceline.memory.machine_limits import available_bytes
+from paceline.memory.machine_limits import available_bytes, process_room_bytes
 
 _COPIES = 8  # the trial run needs 8 times the parameters' memory: float64 values and gradients, in two processes
 
@@ -45,7 +45,7 @@ def choose(
             return [str(error)]
 
     here = [parameter.nbytes for parameter in model.parameters() if parameter.device.type == "cpu"]
-    if _COPIES * sum(here) > available_bytes():
+    if _COPIES * sum(here) > min(available_bytes(), 2 * process_room_bytes()):
         if before is not None:
             return before
         what = "there is too little memory to check that the layers compute the same in several processes"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import os
+import resource
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -27,6 +28,20 @@ def usable_cores() -> int:
 def available_bytes() -> int:
     """Returns how much memory this process can still allocate."""
     return _unused_bytes("inactive_file")
+
+
+def process_room_bytes() -> int:
+    """Returns how much memory this process, or a fork of it, can allocate before ``ulimit -d`` or ``-v`` stops it."""
+    limits = {
+        "VmData": resource.getrlimit(resource.RLIMIT_DATA)[0],
+        "VmSize": resource.getrlimit(resource.RLIMIT_AS)[0],
+    }
+    room = 2**62
+    for line in _read(_PROC / "self/status").splitlines():
+        name, _, used = line.partition(":")
+        if limits.get(name, resource.RLIM_INFINITY) != resource.RLIM_INFINITY:
+            room = min(room, limits[name] - int(used.split()[0]) * 1024)
+    return room
 
 
 def cache_bytes() -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 from pathlib import Path
 
 import pytest
@@ -95,3 +96,12 @@ def test_a_quota_of_processor_time_counts_as_so_many_cores(
 ) -> None:
     write(machine, {"proc/self/cgroup": groups} | files)
     assert machine_limits.usable_cores() == cores
+
+
+def test_a_limit_of_the_data_segment_leaves_less_room() -> None:
+    before = resource.getrlimit(resource.RLIMIT_DATA)
+    resource.setrlimit(resource.RLIMIT_DATA, (2**44, before[1]))
+    try:
+        assert 2**43 < machine_limits.process_room_bytes() < 2**44
+    finally:
+        resource.setrlimit(resource.RLIMIT_DATA, before)
