@@ -73,7 +73,7 @@ def test_a_run_whose_server_s_node_is_lost_ends_in_words_and_goes_on(runner: Run
         ended = running.end()
         assert (ended.code, ended.summary["status"]) == (5, "failed")
         assert "server 1 is lost" in ended.error
-        assert "paceline resume" in ended.error
+        assert "paceline resume" in ended.err
         pipe.write(bytes(9))
         cluster.add_node(**node(1))
         told = runner.paceline("resume", "--json", ended.directory.name)
@@ -112,7 +112,7 @@ def test_where_there_are_too_few_nodes_that_is_said(runner: Runner, cluster: Any
     [
         ("sync", "3", "the run continues from step "),
         ("async", "3", "the run continues from step "),
-        ("sync", "5m", "no checkpoint yet: the run starts anew"),
+        ("sync", "5m", "no checkpoint yet: the run starts again"),
     ],
 )
 def test_servers_are_spread_beside_workers_and_a_lost_one_sets_the_run_back(

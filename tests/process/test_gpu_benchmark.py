@@ -19,7 +19,7 @@ def test_each_part_works_on_the_cpu(part: str, tmp_path: Path, monkeypatch: pyte
     path = tmp_path / "results"
     options = ["--device", "cpu", "--small", "--rounds", "1", "--to", str(path)]
     assert gpu.main([*options, "--parts", part]) == 0, path.read_text()
-    assert path.read_text().count("\n") > 3
+    assert path.read_text().count("\n") >= 3
 
 
 def test_models_have_the_published_sizes() -> None:

@@ -52,7 +52,11 @@ for (batch,) in batches:
         ("optimizer,loader,evaluation", ["each worker evaluated only its own part of the data"]),
         pytest.param("optimizer,rank", [], marks=pytest.mark.long),
         ("optimizer,all", ["no data loader is wrapped", "workers 0 and 1 train on the same batches"]),
-        pytest.param("optimizer,unread", ["the script did not read the wrapped data loader"], marks=pytest.mark.long),
+        pytest.param(
+            "optimizer,unread",
+            ["the script did not read the wrapped data loader", "workers 0 and 1 train on the same batches"],
+            marks=pytest.mark.long,
+        ),
         (
             "loader",
             ["an optimizer is not wrapped, so each worker trained its own copy of weight and 1 more parameter"],

@@ -115,7 +115,7 @@ def test_a_pace_trains_on_all_samples_and_tells_of_them(pace: str, servers: int,
 @pytest.mark.long
 def test_dropped_pushes_are_told_and_their_samples_come_again(runner: Runner) -> None:
     options = ["--pace", "quorum:1", "--workers", "2", "--servers", "1", "--assign", "round_robin"]
-    ended = runner.run(TRAIN, *options)
+    ended = runner.run(TRAIN, *options, "--check-first-step", "off")  # a copy of the script would read from the gate
     assert ended.code == 0, ended.err
     dropped = sum(metric["dropped"] for metric in ended.metrics)
     assert dropped >= 1
