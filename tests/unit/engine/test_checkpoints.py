@@ -771,7 +771,7 @@ def test_a_file_size_limit_is_reported_and_leaks_no_descriptor(tmp_path: Path, l
 
 def test_a_checkpoint_larger_than_the_disk_is_refused_before_it_is_written(two: Checkpoints) -> None:
     disk = os.statvfs(two.directory)
-    size_bytes = disk.f_bavail * disk.f_frsize + (1 << 34)
+    size_bytes = round(disk.f_bavail * disk.f_frsize + (1 << 34), -6)  # whole MB, so the header changes no digit
     if size_bytes > 1 << 46:
         pytest.skip("more is free on this disk than a process can address")
     flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
