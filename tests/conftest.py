@@ -47,8 +47,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Leaves about a quarter of the settings of each ``sampled`` test to `make test`: always the same ones, and at
-    least one. Marks the others ``long``."""
+    """Marks about three quarters of the parametrized cases of each ``sampled`` test as ``long``, so that `make test`
+    skips them. The choice is deterministic, and at least one case stays."""
     settings_of: dict[str, list[pytest.Item]] = {}
     for item in items:
         if item.get_closest_marker("sampled") and not item.get_closest_marker("long"):

@@ -95,7 +95,7 @@ class Embedding(nn.Module):
         return f"{self.embedding_dim}, rows={len(self.window.rows):,}"
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """Raises the rows' ConfigError before pickle fails at ``weight`` with a less helpful error."""
+        """Raises ConfigError, which tells the user why this module cannot be saved whole or deep-copied."""
         return self.window.rows.__reduce_ex__(protocol)
 
     @_disable_dynamo  # torch.compile calls this method without compiling it

@@ -77,7 +77,7 @@ class ProxyGradients:
         return pushing
 
     def receive_gradients(self, pushed: Pushed, *, encoded: bool = True) -> None:
-        """Prepares the gradients that ``pushed`` describes for an optimizer step or a norm. Raises ConfigError.
+        """Prepares a remote worker's gradients for an optimizer step, or to compute their norm. Raises ConfigError.
 
         Pass ``encoded=False`` if the worker has sent them uncompressed although the run has a codec."""
         self._push.scaled_by = pushed.factor

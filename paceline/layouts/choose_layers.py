@@ -45,6 +45,7 @@ def choose(
             return [str(error)]
 
     here = [parameter.nbytes for parameter in model.parameters() if parameter.device.type == "cpu"]
+    # Each of the trial's two processes has its own ulimit.
     if _COPIES * sum(here) > min(available_bytes(), 2 * process_room_bytes()):
         if before is not None:
             return before

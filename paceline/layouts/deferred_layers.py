@@ -77,7 +77,7 @@ def _apply_of(usual: Any) -> Any:
     ``usual``: the original classmethod, which is written in C from torch 2.14 on."""
 
     def apply(cls: type, *args: Any, **kwargs: Any) -> Any:
-        # In torch 2.6 and 2.10, checkpoint() passes its arguments to ``_NoopSaveInputs``, which only keeps them.
+        # ``_NoopSaveInputs`` (activation checkpointing in torch 2.6 and 2.10) saves its inputs without reading them.
         if cls.__name__ != "_NoopSaveInputs" and any(isinstance(arg, NotYet) for arg in args):
             args = outputs_of(args)
         return usual.__get__(None, cls)(*args, **kwargs)

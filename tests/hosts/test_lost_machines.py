@@ -167,7 +167,7 @@ def test_a_standby_that_was_cut_off_does_not_disturb_the_run(three: Machines) ->
     running = three.run()
     three.hosts[1].unplug()
     three.await_coordinator(1)
-    # The standby's part may start earlier than the other continues, and the part with more trained samples wins.
+    # After the network split, the side with more trained samples wins. The lone standby may have had a head start.
     three.wait(lambda: len(three.steps(0)) > len(three.steps(1)) / 2 + 150, "a lead of the two machines")
     three.hosts[1].plug()
     three.await_coordinator(0, 1, 2)

@@ -344,7 +344,7 @@ class Rounds(Meeting):
         return answer
 
     def awaits(self, worker: int) -> bool:
-        """True if rank ``worker`` waits for this process in the next synchronous step, or for its gradient norm."""
+        """True if rank ``worker`` waits for this process to send its next gradient, or to request a gradient norm."""
         return self._pushing.is_awaited_by(worker, self.number + 1)
 
     def losses(self, number: int, contributors: tuple[int, ...]) -> tuple[float, float]:

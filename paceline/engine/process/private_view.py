@@ -169,7 +169,7 @@ def copy(source: Path, root: Path) -> Path:
 def write_only_in(folders: list[str]) -> None:
     """Forbids this process and its child processes to change files outside of ``folders`` (Landlock)."""
     version = check(libc().syscall(_LANDLOCK_CREATE, None, 0, 1))
-    # Forbids writing, deleting and creating files. Landlock can forbid moves since version 2, and truncation since 3.
+    # Forbids writing, deleting and creating files; also moving (from Landlock ABI 2) and truncating (from ABI 3).
     rights = 0b1_1111_1111_0010 | (version >= 2) << 13 | (version >= 3) << 14
     rules = check(libc().syscall(_LANDLOCK_CREATE, ctypes.byref(ctypes.c_uint64(rights)), 8, 0))
     for folder in folders:

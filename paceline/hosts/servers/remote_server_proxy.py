@@ -222,7 +222,7 @@ class _ServedRemotely(Served):
                 self._loads = self.memory.loads[0]
                 send_parameters(self._link, self._index, self.memory, self.spec.table, self._range)
                 send_state(self._link, self._index, self.memory, self._range)
-                # Waits until the server has them: they are sent from ``self.memory``, which a later fetch overwrites.
+                # Waits until the server has received the parameters, since a later fetch overwrites ``self.memory``.
                 self._link.flush()
                 self._link.send(server_ranges.SetValues(self._index, self._loads))
             if self.memory.fetched[0] > self._wanted:

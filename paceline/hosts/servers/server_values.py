@@ -37,7 +37,7 @@ class ServerRange:
         return ServerRange(tuple(blocks), spans_of(table, blocks), tables)
 
     def within(self, vector: str, start: int, stop: int) -> Iterable[tuple[int, int]]:
-        """Yields each overlap of ``[start, stop)`` with these servers' ranges of the flat vector ``vector``."""
+        """Yields the index ranges within ``[start, stop)`` that these servers store of the flat tensor ``vector``."""
         for of, first, end in self.spans:
             if of == vector and max(first, start) < min(end, stop):
                 yield max(first, start), min(end, stop)

@@ -205,7 +205,7 @@ def _connect(ray: Any, job: Job) -> None:
         _check_listens(named or ray._private.services.canonicalize_bootstrap_address("auto"))
         ray.init(address=named or "auto", **quiet)
     except (OSError, ValueError, RuntimeError, ray.exceptions.RayError) as error:
-        # Ray 2.60 raises a ConnectionError, whose cause only quotes the AuthenticationError.
+        # Searches the text: Ray 2.60 copies the AuthenticationError's traceback into the message of another error.
         if "ray.exceptions.AuthenticationError" in "".join(traceback.format_exception(error)):
             raise HostError(
                 f"the Ray cluster {f'at {named}' if named else 'on this machine'} requires its authentication token",

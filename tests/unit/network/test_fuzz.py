@@ -1,4 +1,4 @@
-"""Each decoder refuses or accepts thousands of damaged frames, and nothing else happens."""
+"""Fuzzes each decoder with thousands of corrupted frames. It must decode a frame or raise its documented error."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from paceline.protocol.hosts import reducer_shares, remote_messages, server_rang
 from paceline.protocol.hosts.calls import CALLS, NOTES
 from tests import fuzz, fuzz_ranges, fuzz_said
 
-# So many have 4,000 frames or more; ``make fuzz`` tries more.
+# Fuzz cases per decoder, where a case has several frames; ``make fuzz`` tries more.
 CONVERSATIONS = {"reducers": 800, "reducers of all": 800, "reducers coded": 600, "remote": 2_000, "ranges": 1_400}
 CONVERSATIONS |= {"row requests": 100, "row answers": 1_000}
 
