@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 import os
-import resource
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -32,6 +31,8 @@ def available_bytes() -> int:
 
 def process_room_bytes() -> int:
     """Returns how much memory this process, or a fork of it, can allocate before ``ulimit -d`` or ``-v`` stops it."""
+    import resource  # imported late, since Windows does not have it
+
     limits = {
         "VmData": resource.getrlimit(resource.RLIMIT_DATA)[0],
         "VmSize": resource.getrlimit(resource.RLIMIT_AS)[0],
