@@ -13,6 +13,7 @@ ARGS ?=
 BIN := .venv/bin
 TRAINS := .venv/.trains
 READY := .venv/.ready
+LIBRARIES := .venv/.libraries
 
 APT_INSTALL = { apt-get update -qq || true; } >/dev/null; \
 	DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
@@ -26,10 +27,13 @@ INSTALL = while sleep 10 >/dev/null && kill -0 $$$$ 2>/dev/null; do \
 	  done 2>/dev/null & trap "kill $$!" EXIT; \
 	  $(BIN)/python -m pip install --no-compile -c constraints.txt
 
-# A quarter of a minute and 300 MB, which only tests, benchmarks and users of --engine ray need.
+# A quarter of a minute and 300 MB, which only benchmarks and users of --engine ray need.
 INSTALL_RAY = $(BIN)/python -c 'import importlib.util, sys; sys.exit(not importlib.util.find_spec("ray"))' \
-	|| { echo "installing Ray, for the tests and measurements with it"; \
+	|| { echo "installing Ray, for the measurements with it"; \
 	  $(INSTALL) -qq -e '.[ray]'; }
+
+# Two processes more than cores: tests that start processes wait for half of their time.
+PYTEST = $(BIN)/python -m pytest --numprocesses $$(($$(nproc) + 2)) --dist worksteal
 
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PIP_ROOT_USER_ACTION := ignore
@@ -37,7 +41,7 @@ export PIP_ROOT_USER_ACTION := ignore
 # Images of containers forbid Python to keep what it has compiled. Here every process of a run would compile all of paceline.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test long versions release check lint types format simulate flower groups elsewhere \
+.PHONY: help setup demo test ci long versions release check lint types format simulate groups elsewhere \
   gpu docs soak machines fuzz bench clean
 
 help: ## list the targets
@@ -58,14 +62,16 @@ test: $(READY) ## run the tests
 	  echo "installing Debian's iproute2: some tests make two hosts of network namespaces with it, and skip without"; \
 	  $(APT_INSTALL) iproute2 >/dev/null || echo "iproute2 could not be installed"; \
 	fi
-	@$(INSTALL_RAY)
-	@# Two processes more than cores: tests that start processes wait for half of their time.
-	@echo "starting $$(($$(nproc) + 2)) processes, which import PyTorch and all tests: the first results come in about a minute"
-	@$(BIN)/python -m pytest --numprocesses $$(($$(nproc) + 2)) --dist worksteal $(ARGS)
+	@echo "starting $$(($$(nproc) + 2)) processes, which import PyTorch and all tests: the first results come within a minute"
+	@$(PYTEST) $(ARGS)
 
-long: $(READY) ## the tests that test leaves out: more moments of kills, runs across network namespaces
-	@$(INSTALL_RAY)
-	@$(BIN)/python -m pytest -m long $(ARGS)
+ci: $(LIBRARIES) ## the tests that CI runs after test: SSH, torchrun, Ray, other libraries, and a rotating part of long
+	@$(PYTEST) -m ci $(ARGS)
+
+long: $(LIBRARIES) ## all tests that test leaves out, then groups and elsewhere: an hour
+	@$(INSTALL) -qq -e '.[test-trackers]'
+	@$(PYTEST) -m long $(ARGS)
+	@$(if $(ARGS),,$(MAKE) --no-print-directory groups elsewhere)
 
 versions: $(READY) ## unit tests and a demo with the oldest and the newest Python and PyTorch (needs conda)
 	@$(BIN)/python -m tests.versions $(ARGS)
@@ -91,21 +97,15 @@ simulate: $(READY) ## N simulated schedules of faults (10000)
 	@$(BIN)/python -m tests.simulation $(or $(N),10000) $(ARGS)
 	@$(BIN)/python -m tests.simulation.machines $(or $(N),10000)
 
-flower: $(READY) ## install Flower and Opacus (half a minute), and run the tests that skip without them
-	@$(INSTALL) -qq -e '.[flower]'
-	@$(BIN)/python -m pytest tests/process/test_flower.py tests/unit/federated/test_privacy.py $(ARGS)
-
 # The tests of what `sync` promises.
-OF_SYNC = sync clipping accumulation own_parameters several_models checkpoints frozen what_scripts_bring catching_up \
-  optimizers_of_scripts average_buffers sums pruning after_the_end paces_end
+OF_SYNC = sync clipping accumulation own_parameters several_models frozen what_scripts_bring \
+  optimizers_of_scripts average_buffers sums after_the_end paces_end
 
 groups: $(READY) ## the tests of pace sync with gradients that torch's process groups average (gloo)
-	@TEST_GROUPS=gloo $(BIN)/python -m pytest -m "not (long or shared_memory)" --numprocesses $$(($$(nproc) + 2)) \
-	  --dist worksteal $(OF_SYNC:%=tests/unit/engine/test_%.py) $(ARGS)
+	@TEST_GROUPS=gloo $(PYTEST) -m "not (long or shared_memory)" $(OF_SYNC:%=tests/jobs/test_%.py) $(ARGS)
 
-elsewhere: $(READY) ## unit tests with remote workers, which must compute the same bits as local ones
-	@ELSEWHERE=1 $(BIN)/python -m pytest -m "not (long or local_workers)" --numprocesses $$(($$(nproc) + 2)) \
-	  --dist worksteal $$(grep -rlE 'tests\.driver|engine\.pacing' tests/unit --include='test_*.py') $(ARGS)
+elsewhere: $(READY) ## the tests of whole jobs with remote workers, which must compute the same bits as local ones
+	@ELSEWHERE=1 $(PYTEST) -m "not (long or local_workers)" tests/jobs --ignore tests/jobs/hosts $(ARGS)
 
 # Without .venv, for machines without internet whose own Python has torch: make gpu PYTHON=python3
 OWN_PYTHON = $(if $(filter command,$(firstword $(origin PYTHON))),$(PYTHON))
@@ -119,10 +119,10 @@ docs: $(READY) ## make the manual a site with a search: site/
 	@echo "to read it: python3 -m http.server --bind 127.0.0.1 --directory site"
 
 soak: $(READY) ## kill KILLS processes of real jobs at every pace (200), and count every sample
-	@$(BIN)/python -m tests.process.soak $(or $(KILLS),200) $(ARGS)
+	@$(BIN)/python -m tests.soak.workers $(or $(KILLS),200) $(ARGS)
 
 machines: $(READY) ## lose and cut off virtual machines of a run for MINUTES (60), and count every sample (root, sshd)
-	@$(BIN)/python -m tests.hosts.soak_machines $(or $(MINUTES),60) $(ARGS)
+	@$(BIN)/python -m tests.soak.machines $(or $(MINUTES),60) $(ARGS)
 
 fuzz: $(READY) ## N damaged inputs for every decoder of bytes from elsewhere (1000000)
 	@$(BIN)/python -m tests.fuzz $(or $(N),1000000) $(ARGS)
@@ -159,4 +159,9 @@ $(READY): $(TRAINS)
 	@$(INSTALL) -e '.[dev,examples]'
 	@$(INSTALL) -qq -e '.[psi]' 2>/dev/null \
 	  || echo "openmined-psi has no build for this machine: its tests skip"
+	@touch $@
+
+$(LIBRARIES): $(READY)
+	@echo "installing Ray, Flower, Transformers, Lightning and Accelerate into .venv: once, for some minutes"
+	@$(INSTALL) -qq -e '.[test-libraries]'
 	@touch $@

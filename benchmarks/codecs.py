@@ -25,7 +25,7 @@ from benchmarks.one_host import names, positive
 from benchmarks.teams import ROOT
 from paceline.config import CODECS
 from paceline.network.job_key import FILE_VARIABLE, new_job_key
-from tests.hosts.namespaces import Host, missing, two_hosts
+from tests.support.hosts.namespaces import Host, missing, two_hosts
 
 _ports = itertools.count(29700)
 _HELD_OUT = re.compile(r"held-out loss: ([\d.]+)")

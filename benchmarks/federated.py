@@ -27,7 +27,7 @@ from typing import Any
 import torch
 
 from paceline.cli.main import answer
-from tests.federation import Direct, load
+from tests.support.processes.federation import Direct, load
 
 BATCH = 32
 

@@ -28,7 +28,7 @@ from benchmarks.one_host import names, positive
 from benchmarks.second_machine import Pair
 from benchmarks.teams import ROOT
 from paceline.config import CODECS
-from tests.hosts.namespaces import missing, two_hosts
+from tests.support.hosts.namespaces import missing, two_hosts
 
 _SCRIPT = f"{ROOT}/examples/finetune.py"
 _MODEL = "HuggingFaceTB/SmolLM2-135M"

@@ -56,7 +56,7 @@ from benchmarks.rivals import Way
 from benchmarks.teams import ROOT, Team, TeamError
 from paceline.config import CODECS
 from paceline.network.job_key import FILE_VARIABLE, new_job_key
-from tests.hosts.namespaces import Host, missing, some_hosts
+from tests.support.hosts.namespaces import Host, missing, some_hosts
 
 _DDP, _APART, _LEAST = "ddp", "apart", "least"
 _STARTED = {_APART: "ceiling", "ddp_fp16": "ddp_fp16", "ddp_power": "ddp_power"}  # as rivals.py has it, else by kind

@@ -26,7 +26,7 @@ from benchmarks import five_trainings
 from benchmarks.five_trainings import TRAININGS
 from benchmarks.one_host import names, positive
 from paceline.network.job_key import FILE_VARIABLE, new_job_key
-from tests.hosts.namespaces import Host, missing, two_hosts
+from tests.support.hosts.namespaces import Host, missing, two_hosts
 
 _PORT = "29531"
 _LONGEST_S = 300

@@ -31,7 +31,7 @@ from benchmarks.rivals import Way
 from benchmarks.teams import TeamError
 from paceline.config import CODECS
 from paceline.network.job_key import new_job_key
-from tests.hosts.namespaces import Host, missing, some_hosts
+from tests.support.hosts.namespaces import Host, missing, some_hosts
 
 _PORT = 29800
 

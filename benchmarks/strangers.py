@@ -41,7 +41,7 @@ from benchmarks.jobs import JOBS
 from benchmarks.one_host import spread
 from paceline.network.job_key import JobKey, new_job_key
 from paceline.network.tls import NAME, Credentials
-from tests.hosts.namespaces import Host, missing, some_hosts
+from tests.support.hosts.namespaces import Host, missing, some_hosts
 
 _PORT, _WAIT_S, _STAY_S = 29500, 5.0, 5.0
 _LISTENS = "0A"  # as /proc/net/tcp has it

@@ -1,14 +1,20 @@
 """What every test starts from: one thread a process, no screen, and nothing of the caller's environment."""
 
+import gc
 import os
 import resource
 from collections.abc import Iterator
-from zlib import crc32
+from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
-from tests.patience import patience
+from tests.support import rotation
+from tests.support.paths import ROOT
+from tests.support.patience import patience
+from tests.support.processes import fork_server
+from tests.support.processes.runner import Runner
 
 # Before anything imports torch or numpy: their thread pools are sized once. A test of N processes on two
 # cores is slow and uneven if each of them brings a pool of its own.
@@ -27,6 +33,11 @@ FOREIGN = ("PACELINE_", "SLURM_", "RANK", "WORLD_SIZE", "LOCAL_", "MASTER_", "RA
 for name in [name for name in os.environ if name.startswith(FOREIGN)]:
     del os.environ[name]
 
+# Processes that tests start import this checkout, wherever their working directory is.
+os.environ["PYTHONPATH"] = os.pathsep.join(
+    dict.fromkeys([str(ROOT), *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))])
+)
+
 # `make groups` runs the tests of pace sync with gradients that torch's process groups average.
 if backend := os.environ.pop("TEST_GROUPS", ""):
     os.environ["PACELINE_GROUPS"] = backend
@@ -36,25 +47,58 @@ settings.register_profile("paceline", max_examples=30, deadline=None, print_blob
 settings.load_profile("paceline")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--no-fork-server", action="store_true", help="start a new interpreter for every Python process")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    os.environ[rotation.VARIABLE] = str(rotation.rotation())  # the same in all test processes, even after a commit
+    if not config.option.no_fork_server:
+        fork_server.install()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Keeps the garbage collector from scanning torch and the collected tests again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
+    with fork_server.bypassed() if item.get_closest_marker("no_fork_server") else nullcontext():
+        return (yield)
+
+
+@pytest.fixture
+def runner(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Runner]:
+    """Starts processes in a folder of the test's own, and kills those that are left at the test's end. Each may take
+    half of the test's time limit."""
+    own = Runner(tmp_path, _timeout_s(request.node) / 2)
+    yield own
+    own.close()
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # before pytest-timeout's own wrapper
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     """Gives the test more time on a busy machine."""
-    given = item.get_closest_marker("timeout")
-    seconds = float(given.args[0] if given else item.config.getini("timeout"))
-    item.add_marker(pytest.mark.timeout(patience(seconds)), append=False)
+    item.add_marker(pytest.mark.timeout(patience(_timeout_s(item))), append=False)
     return (yield)
 
 
-@pytest.hookimpl(tryfirst=True)
+def _timeout_s(item: pytest.Item) -> float:
+    given = item.get_closest_marker("timeout")
+    return float(given.args[0] if given else item.config.getini("timeout"))
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Marks about three quarters of the parametrized cases of each ``sampled`` test as ``long``, so that `make test`
-    skips them. The choice is deterministic, and at least one case stays."""
-    settings_of: dict[str, list[pytest.Item]] = {}
-    for item in items:
-        if item.get_closest_marker("sampled") and not item.get_closest_marker("long"):
-            settings_of.setdefault(item.nodeid.partition("[")[0], []).append(item)
-    for given in settings_of.values():
-        least = min(crc32(item.name.encode()) % 4 for item in given)
-        for item in given:
-            if crc32(item.name.encode()) % 4 != least:
-                item.add_marker(pytest.mark.long)
+    rotation.mark(items, rotation.rotation())
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    terminalreporter.line(f"{rotation.VARIABLE}={rotation.rotation()} selects the same tests again")

@@ -20,7 +20,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import paceline
-from tests.versions import ENVIRONMENTS, ROOT, check, conda
+from tests.support.paths import ROOT
+from tests.versions import ENVIRONMENTS, check, conda
 
 DIST = ROOT / "dist"
 CHANGELOG = ROOT / "CHANGELOG.md"

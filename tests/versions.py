@@ -17,7 +17,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
+from tests.support.paths import ROOT
+
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
@@ -119,7 +120,7 @@ def check(environment: Environment, package: Path = ROOT, source: Path = ROOT) -
             (source / "paceline").symlink_to(installed.stdout.strip())
     # Warnings are no errors here: old and new libraries deprecate functions that others still call.
     options = ["-W", "default", "-p", "no:cacheprovider", "-n", str(os.cpu_count())]
-    tested = subprocess.run([python, "-m", "pytest", *options, "tests/unit"], cwd=source).returncode
+    tested = subprocess.run([python, "-m", "pytest", *options, "tests/unit", "tests/jobs"], cwd=source).returncode
     print(f"== {environment.name}: demo {_told(demo)}, tests {_told(tested)}", flush=True)
     return int(bool(demo or tested))
 

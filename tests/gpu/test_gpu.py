@@ -1,62 +1,26 @@
-"""Training on a real GPU: what tests/unit/engine/test_imitated_device.py and test_devices.py imitate."""
+"""Training on a real GPU: what tests/jobs/test_imitated_device.py and test_devices.py imitate."""
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 import torch
 from torch import nn, optim
-from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.engine.checkpoint import keeping
 from paceline.memory import segment
 from paceline.memory.slots import ExchangeMemory, size_bytes
-from paceline.paces import Async, Bounded, Local, Pace, Quorum, Sync
-from tests.driver import run_job
-from tests.process.runner import Runner
-from tests.unit.memory.test_slots import make_spec, make_table
+from paceline.paces import Pace
+from tests.support.jobs.device_training import PACES, adam, train
+from tests.support.jobs.driver import run_job
+from tests.support.processes.runner import Runner
+from tests.support.slot_specs import make_spec, make_table
 
 GPU = "cuda"
-PACES: list[tuple[Pace, int]] = [
-    (Sync(), 3),
-    (Local(4), 2),
-    (Local(3, outer_momentum=0.5), 2),
-    (Quorum(1), 1),
-    (Bounded(0), 1),
-    (Async(), 1),
-    (Async(3), 1),
-]
-
-
-def train(
-    devices: Sequence[str], make: Callable[[list[nn.Parameter]], optim.Optimizer]
-) -> Callable[[Any], list[torch.Tensor]]:
-    """Fits a line. The workers have these ``devices`` in turn."""
-
-    def body(run: Any) -> list[torch.Tensor]:
-        device = devices[run.rank % len(devices)]
-        inputs = torch.randn(24, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
-        weights = [
-            nn.Parameter(torch.ones(3, 2, dtype=torch.float64).to(device)),
-            nn.Parameter(torch.zeros(2, dtype=torch.float64).to(device)),
-        ]
-        optimizer, loader = run.wrap(make(weights), DataLoader(TensorDataset(inputs), batch_size=2))
-        for _ in range(2):
-            for (batch,) in loader:
-                optimizer.zero_grad()
-                ((batch.to(device) @ weights[0] + weights[1] - 3.0) ** 2).mean().backward()
-                optimizer.step()
-        return [weight.detach().cpu() for weight in weights]
-
-    return body
-
-
-def adam(weights: list[nn.Parameter]) -> optim.Optimizer:
-    return optim.AdamW(weights, lr=0.05)
 
 
 @pytest.mark.parametrize("servers", [0, 1])

@@ -10,7 +10,7 @@ import torch
 from torch import nn, optim
 
 from paceline.engine.exchange.process_groups import ProcessGroups
-from tests.driver import run_job
+from tests.support.jobs.driver import run_job
 
 
 def test_a_group_is_formed_again_after_it_was_aborted(tmp_path: Path) -> None:

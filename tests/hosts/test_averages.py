@@ -11,17 +11,17 @@ import torch
 
 from paceline.network.job_key import new_job_key
 from paceline.params.table import tabulate
-from tests.engines.test_torchrun import TRAIN
-from tests.hosts.namespaces import Host
-from tests.hosts.resuming import is_resumed_to_the_bit
-from tests.process.kills import COUNTING
-from tests.process.runner import Runner, Running
-from tests.process.training import TRAINING
+from tests.support.hosts.namespaces import Host
+from tests.support.hosts.resuming import is_resumed_to_the_bit
+from tests.support.hosts.scripts import TRAIN
+from tests.support.hosts.step_scripts import DIES, STEPS
+from tests.support.processes.kills import COUNTING
+from tests.support.processes.runner import Runner, Running
+from tests.support.processes.training import TRAINING
 
 pytestmark = pytest.mark.timeout(400)
 MASTER_PORT = "29513"
 EACH = 2
-STEPS = 24
 
 # Clips from the second epoch on. Every worker leaves its norms and what it has in the end.
 CLIP = "nn.utils.clip_grad_norm_(model.parameters(), 1.0)"
@@ -32,55 +32,6 @@ CLIPS = (
     .replace("model.parameters()], file", "model.parameters()] + [norms], file")
 )
 LEAVES = CLIPS.replace("if run.is_main:\n    with open(sys.argv[1]", "if True:\n    with open(f'{run.rank}.json'")
-
-# Worker DIES kills itself: in the midst of a backward pass, when its gradient is on the way already, or up to 20 ms
-# after one, in its step or where it waits; where it clips, in that too, or between its norm and its step.
-DIES = """
-import json
-import os
-import random
-import signal
-import sys
-import threading
-
-import torch
-from counting import job
-
-import paceline
-
-dies, moment, number = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
-run = paceline.init(min_workers=1, restarts=0, assign="lease")
-counts, optimizer, loader = job(64)
-optimizer, loader = run.wrap(optimizer, loader)
-steps = 0
-
-
-def end():
-    os.kill(os.getpid(), signal.SIGKILL)
-
-
-def die(parameter):
-    if run.rank == dies and steps == number and moment != "clipped":
-        if moment == "backward":
-            end()
-        threading.Timer(random.Random(moment).random() * 0.02, end).start()
-
-
-counts.register_post_accumulate_grad_hook(die)
-for epoch in range(6):
-    for (numbers,) in loader:
-        optimizer.zero_grad()
-        counts[numbers].sum().backward()
-        if moment in ("norm", "clipped"):
-            torch.nn.utils.clip_grad_norm_([counts], 0.1)
-            if moment == "clipped" and run.rank == dies and steps == number:
-                end()
-        optimizer.step()
-        steps += 1
-if run.rank == (1 if dies == 0 else 0):
-    with open("counts.json", "w") as file:
-        json.dump(counts.detach().tolist(), file)
-"""
 
 
 def start(runner: Runner, hosts: tuple[Host, Host], *script: str, **variables: str) -> list[Running]:
@@ -104,7 +55,7 @@ def test_two_workers_on_each_of_two_hosts_are_one_process(runner: Runner, hosts:
     runner.write("four.py", LEAVES)
     ended = [running.end() for running in reversed(start(runner, hosts, "four.py"))]
     assert [end.code for end in ended] == [0] * 4, "".join(end.err for end in ended)
-    runner.alone("train.py", "one.json")
+    runner.python("train.py", "one.json")
     one, *four = (json.loads((runner.folder / f"{name}.json").read_text()) for name in ("one", *range(4)))
     for a, b in zip(four[0], one, strict=True):
         assert a == pytest.approx(b, rel=1e-12, abs=1e-12)

@@ -7,9 +7,9 @@ import json
 import pytest
 
 from paceline.codecs.codec import make
-from tests.hosts.namespaces import Host
-from tests.hosts.test_training import start
-from tests.process.runner import Runner
+from tests.support.hosts.namespaces import Host
+from tests.support.hosts.two_ranks import start
+from tests.support.processes.runner import Runner
 
 pytestmark = pytest.mark.timeout(400)
 STEPS, SIZE = 120, 256

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.hosts import namespaces, slurm
-from tests.hosts.slurm import Nodes, some_nodes, start_slurm
+from tests.support.hosts import namespaces, slurm
+from tests.support.hosts.slurm import Nodes, some_nodes, start_slurm
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
 FRONT = 3  # the node on which the user types, and which runs SLURM's controller

@@ -11,13 +11,13 @@ import pytest
 
 from paceline.engine.checkpoint.checkpoints import Checkpoints
 from paceline.report.run_directories import list_runs
-from tests.engines.test_torchrun import counts
-from tests.hosts.conftest import TIMEOUT_S
-from tests.hosts.namespaces import Host
-from tests.process.kills import COUNTING
-from tests.process.runner import Ended, Runner, Running
+from tests.support.hosts.namespaces import Host
+from tests.support.hosts.scripts import counts
+from tests.support.processes.kills import COUNTING
+from tests.support.processes.runner import Ended, Runner, Running
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
+TIMEOUT_S = 200.0
 Node = tuple[Host, Runner]
 STEPS = 8  # of an epoch
 
@@ -85,6 +85,7 @@ def finished(running: Sequence[Running]) -> Ended:
     return first
 
 
+@pytest.mark.slow
 def test_the_second_node_continues_as_rank_0_when_the_first_is_killed(nodes: list[Node]) -> None:
     running = start(nodes, 29521, EPOCHS="3", STANDS="12", PACELINE_CHECKPOINT_EVERY="10")
     running[0].until("the node of rank 1 has a copy of step 10")

@@ -7,10 +7,10 @@ import re
 import pytest
 
 from paceline.network.job_key import new_job_key
-from tests.hosts.namespaces import Host
-from tests.hosts.test_restarts import torchrun
-from tests.process import hashes
-from tests.process.runner import Runner
+from tests.support.hosts.namespaces import Host
+from tests.support.hosts.torchrun_command import torchrun
+from tests.support.processes import hashes
+from tests.support.processes.runner import Runner
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
 
@@ -33,5 +33,8 @@ def test_two_hosts_end_with_the_hash_of_one_worker(
     )
     theirs, ended = second.end(), first.end()
     assert (ended.code, theirs.code) == (0, 0), ended.err + theirs.err
-    assert (ended.directory / "hashes").read_text().split() == [*right] * 2
+    # Worker 1 writes no hash if the run ends before its replacement has trained.
+    *_, last = ("back", *(event["kind"] for event in ended.events if event.get("kind") in ("died", "back")))
+    written = (ended.directory / "hashes").read_text().split()
+    assert written == [*right] * 2 or (last == "died" and written == [*right])
     assert not re.search("computes wrongly|the result depends", ended.out + ended.err)

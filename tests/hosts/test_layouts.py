@@ -2,38 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import re
 import signal
 
 import pytest
 
-from tests.engines.test_torchrun import TRAIN
-from tests.hosts.namespaces import Host
-from tests.hosts.test_training import start
-from tests.process.runner import Runner
+from tests.support.hosts.namespaces import Host
+from tests.support.hosts.stage_scripts import KILLING, SCRIPT, parameters
+from tests.support.hosts.two_ranks import start
+from tests.support.processes.runner import Runner
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
-
-
-SCRIPT = TRAIN.replace("sys.argv[1]", '"parameters.json"')
-# Worker 0 kills its stage after 12 steps, once.
-KILLING = (
-    SCRIPT.replace("model = nn", 'Path("pids").open("a").write(f"{os.getpid()} ")\nmodel = nn', 1)
-    .replace(
-        "        schedule.step()",
-        """        schedule.step()
-        if run.step == 12 and not Path("died").exists():
-            Path("died").touch()
-            for pid in {int(pid) for pid in Path("pids").read_text().split()} - {os.getpid()}:
-                os.kill(pid, signal.SIGKILL)""",
-    )
-    .replace("import json", "import json\nimport os\nimport signal\nfrom pathlib import Path")
-)
-
-
-def parameters(runner: Runner) -> list[list[float]]:
-    return list(json.loads((runner.folder / "parameters.json").read_text()))
 
 
 def test_a_model_on_two_hosts_trains_as_in_one_process(runner: Runner, hosts: tuple[Host, Host]) -> None:

@@ -33,8 +33,8 @@ from paceline.network.tensor_bytes import as_bytes
 from paceline.network.wire import MAX_PAYLOAD, encode
 from paceline.protocol.frame import FrameError
 from paceline.protocol.hosts.link_session import InvalidMessage, LinkLimits, Peer
-from tests.hosts.ends import JOB, OTHER_KEY, WAIT_S, Pair, Push, Side, Word, payload, send_all
-from tests.hosts.proxy import DOWN, UP, Faults, Proxy
+from tests.support.hosts.ends import JOB, OTHER_KEY, WAIT_S, Pair, Push, Side, Word, payload, send_all
+from tests.support.hosts.proxy import DOWN, UP, Faults, Proxy
 
 
 class Interrupted(BaseException):

@@ -9,9 +9,9 @@ import pytest
 
 from paceline.engine.checkpoint.checkpoints import Checkpoints
 from paceline.network.job_key import new_job_key
-from tests.hosts.namespaces import Host
-from tests.process.kills import COUNTING, FOREVER
-from tests.process.runner import Runner
+from tests.support.hosts.namespaces import Host
+from tests.support.processes.kills import COUNTING, FOREVER
+from tests.support.processes.runner import Runner
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
 

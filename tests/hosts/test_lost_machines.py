@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts.machines import Machines, some_machines
-from tests.hosts.namespaces import missing
-from tests.hosts.ssh_server import SERVER
+from tests.support.hosts.machines import Machines, some_machines
+from tests.support.hosts.namespaces import missing
+from tests.support.hosts.ssh_server import SERVER
 
 pytestmark = [
     pytest.mark.timeout(600),
@@ -45,6 +45,7 @@ def status(machines: Machines, machine: int) -> str:
     return str(run["status"])
 
 
+@pytest.mark.slow
 def test_the_first_machine_is_lost_and_joins_again(three: Machines) -> None:
     three.run()
     watching = three.paceline(2, "attach")

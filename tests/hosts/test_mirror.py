@@ -9,13 +9,12 @@ import signal
 
 import pytest
 
-from tests.engines.test_torchrun import TRAIN
-from tests.hosts.namespaces import Host
-from tests.hosts.test_training import start
-from tests.process import standing
-from tests.process.kills import COUNTING
-from tests.process.runner import Runner
-from tests.process.training import TRAINING, numbers
+from tests.support.hosts.namespaces import Host
+from tests.support.hosts.two_ranks import start
+from tests.support.processes import standing
+from tests.support.processes.kills import COUNTING
+from tests.support.processes.runner import Runner
+from tests.support.processes.training import TRAINING, numbers
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -52,20 +51,6 @@ if run.is_main:
     with open("counts.json", "w") as file:
         json.dump(counts.detach().tolist(), file)
 """
-
-
-@pytest.mark.long  # test_averages.py has two workers on each
-def test_two_hosts_are_one_process_on_the_whole_batch(runner: Runner, hosts: tuple[Host, Host]) -> None:
-    runner.write("train.py", TRAIN)
-    runner.write("two.py", TRAIN.replace("sys.argv[1]", "'two.json'"))
-    first, second = start(runner, hosts, "two.py")
-    theirs, ended = second.end(), first.end()
-    assert (ended.code, theirs.code) == (0, 0), ended.err + theirs.err
-    runner.python("train.py", "one.json")
-    two, one = (json.loads((runner.folder / name).read_text()) for name in ("two.json", "one.json"))
-    for a, b in zip(two, one, strict=True):
-        assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
-    assert ended.summary["status"] == "done"
 
 
 @pytest.mark.long

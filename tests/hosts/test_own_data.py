@@ -11,9 +11,9 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 from paceline.network.job_key import new_job_key
-from tests.hosts.namespaces import Host
-from tests.hosts.test_restarts import torchrun
-from tests.process.runner import Runner
+from tests.support.hosts.namespaces import Host
+from tests.support.hosts.torchrun_command import torchrun
+from tests.support.processes.runner import Runner
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
 

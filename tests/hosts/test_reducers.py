@@ -5,83 +5,29 @@ from __future__ import annotations
 import json
 import os
 import signal
-from collections.abc import Iterator
 from functools import partial
 
 import pytest
 import torch
 
-from paceline.network.job_key import new_job_key
 from paceline.params.table import tabulate
-from tests.engines.test_torchrun import TRAIN
-from tests.hosts.namespaces import Host, missing, some_hosts
-from tests.hosts.resuming import is_resumed_to_the_bit
-from tests.hosts.test_averages import DIES, STEPS
-from tests.process.kills import COUNTING
-from tests.process.runner import Runner, Running
-from tests.process.training import TRAINING
+from tests.support.hosts.namespaces import Host
+from tests.support.hosts.resuming import is_resumed_to_the_bit
+from tests.support.hosts.scripts import TRAIN
+from tests.support.hosts.step_scripts import DIES, STEPS
+from tests.support.hosts.worker_per_host import COUNTS, start
+from tests.support.hosts.worker_per_host import several as several
+from tests.support.processes.kills import COUNTING
+from tests.support.processes.runner import Runner
+from tests.support.processes.training import TRAINING
 
 pytestmark = pytest.mark.timeout(400)
-MASTER_PORT = "29515"
 
 # Without clipping, whose norm is that of gradients beside the coordinator; every worker leaves what it has in the end.
 TRAINS = TRAIN.replace("nn.utils.clip_grad_norm_(model.parameters(), 1.0)", "pass").replace("60", "64")
 # Of so many values that each host averages a share of them; of fewer all would go to all.
 TRAINS = TRAINS.replace("(8, 16)", "(8, 512)").replace("(16, 1)", "(512, 1)")
 LEAVES = TRAINS.replace("if run.is_main:\n    with open(sys.argv[1]", "if True:\n    with open(f'{run.rank}.json'")
-
-# All samples an epoch, by number, in passes that are not equally long; the last batches are smaller than the others.
-# Workers wait in step 3 for what the test does meanwhile.
-COUNTS = """
-import json
-import sys
-
-from counting import job
-
-import paceline
-
-waits = len(sys.argv) > 1
-run = paceline.init()
-counts, optimizer, loader = job(62)
-optimizer, loader = run.wrap(optimizer, loader)
-steps = 0
-for epoch in range(4):
-    for (numbers,) in loader:
-        optimizer.zero_grad()
-        counts[numbers].sum().backward()
-        if waits and steps == 3:
-            print("is there", flush=True)
-            open(f"go{run.rank}").read()
-        optimizer.step()
-        steps += 1
-with open(f"counts{run.rank}.json", "w") as file:
-    json.dump(counts.detach().tolist(), file)
-"""
-
-
-@pytest.fixture(params=[4])
-def several(request: pytest.FixtureRequest) -> Iterator[tuple[Host, ...]]:
-    """So many hosts that reach each other."""
-    why = missing()
-    if why:
-        pytest.skip(why)
-    with some_hosts(request.param) as hosts:
-        yield hosts
-
-
-def start(runner: Runner, hosts: tuple[Host, ...], *script: str, **variables: str) -> list[Running]:
-    """A worker on each host, by rank."""
-    if not (runner.folder / "job.key").exists():
-        new_job_key(runner.folder / "job.key")
-    place = {
-        "WORLD_SIZE": str(len(hosts)),
-        "LOCAL_WORLD_SIZE": "1",
-        "MASTER_ADDR": hosts[0].address,
-        "MASTER_PORT": MASTER_PORT,
-        "PACELINE_JOB_KEY_FILE": "job.key",
-    }
-    place |= variables
-    return [runner.start_in(host.inside, *script, RANK=str(rank), **place) for rank, host in enumerate(hosts)]
 
 
 @pytest.mark.long

@@ -10,24 +10,14 @@ import signal
 import pytest
 
 from paceline.network.job_key import new_job_key
-from tests.engines.test_torchrun import COUNT, counts
-from tests.hosts.namespaces import Host
-from tests.process import standing
-from tests.process.kills import COUNTING
-from tests.process.runner import Runner
+from tests.support.hosts.namespaces import Host
+from tests.support.hosts.scripts import COUNT, counts
+from tests.support.hosts.torchrun_command import torchrun
+from tests.support.processes import standing
+from tests.support.processes.kills import COUNTING
+from tests.support.processes.runner import Runner
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
-PORT = "29519"
-
-
-def torchrun(rendezvous: str, node: int, hosts: tuple[Host, Host]) -> list[str]:
-    """Its arguments on one of the hosts."""
-    first = hosts[0].address
-    common = ["-m", "torch.distributed.run", "--nnodes", "2", "--nproc-per-node", "1", "--max-restarts", "2"]
-    if rendezvous == "static":
-        return [*common, "--node-rank", str(node), "--master-addr", first, "--master-port", PORT]
-    where = ["--rdzv-backend", "c10d", "--rdzv-endpoint", f"{first}:{PORT}", "--rdzv-id", "a"]
-    return [*common, *where, "--rdzv-conf", f"is_host={1 - node}", "--local-addr", hosts[node].address]
 
 
 @pytest.mark.parametrize("rendezvous", ["static", "c10d"])

@@ -15,9 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.embeddings.test_row_servers import FAULTS, ORACLE, TWINS, result
-from tests.hosts.namespaces import Host, missing, some_hosts
-from tests.process.runner import Ended, Runner, Running
+from tests.support.embeddings.scripts import FAULTS, ORACLE, TWINS, result
+from tests.support.hosts.namespaces import Host, missing, some_hosts
+from tests.support.hosts.ray_nodes import offline_ray as offline_ray
+from tests.support.processes.runner import Ended, Runner, Running
 
 pytestmark = pytest.mark.timeout(600)
 long = pytest.mark.long
@@ -97,9 +98,10 @@ def test_torchrun_continues_from_a_checkpoint_when_row_servers_are_lost(runner: 
 
 
 @pytest.fixture
-def ray_on(runner: Runner, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Sequence[Host]], tuple[str, ...]]]:
+def ray_on(
+    runner: Runner, offline_ray: None, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[[Sequence[Host]], tuple[str, ...]]]:
     """Starts a node of Ray on each host, and returns the start of a command that trains there."""
-    pytest.importorskip("ray", reason="Ray is not installed (make long installs it)")
     # Without these, the head node of Ray 2.60 requires a token if ~/.ray has one, and the other nodes send none.
     monkeypatch.setenv("RAY_AUTH_MODE", "token")
     monkeypatch.setenv("RAY_AUTH_TOKEN", secrets.token_hex(32))

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.embeddings.test_row_servers import FAULTS, ORACLE, TWINS, result
-from tests.hosts.machines import Machines, some_machines
-from tests.hosts.namespaces import missing
-from tests.hosts.ssh_server import SERVER, processes_on
-from tests.process.runner import Ended
+from tests.support.embeddings.scripts import FAULTS, ORACLE, TWINS, result
+from tests.support.hosts.machines import Machines, some_machines
+from tests.support.hosts.namespaces import missing
+from tests.support.hosts.ssh_server import SERVER, processes_on
+from tests.support.processes.runner import Ended
 
 pytestmark = [
     pytest.mark.timeout(600),

@@ -10,15 +10,15 @@ from functools import partial
 
 import pytest
 
-from tests.hosts import test_reducers
-from tests.hosts.namespaces import Host
-from tests.hosts.resuming import is_resumed_to_the_bit
-from tests.hosts.test_averages import DIES
-from tests.hosts.test_reducers import COUNTS
-from tests.hosts.test_reducers import several as several
-from tests.process.kills import COUNTING
-from tests.process.runner import Runner, Running
-from tests.process.training import TRAINING
+from tests.support.hosts.namespaces import Host
+from tests.support.hosts.resuming import is_resumed_to_the_bit
+from tests.support.hosts.step_scripts import DIES
+from tests.support.hosts.worker_per_host import COUNTS
+from tests.support.hosts.worker_per_host import several as several
+from tests.support.hosts.worker_per_host import start as start_on_each
+from tests.support.processes.kills import COUNTING
+from tests.support.processes.runner import Runner, Running
+from tests.support.processes.training import TRAINING
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -99,9 +99,7 @@ def start(
 ) -> list[Running]:
     """A worker at each place, by rank."""
     each = str(len(places) // len(set(places)))
-    return test_reducers.start(
-        runner, tuple(hosts[place] for place in places), *script, LOCAL_WORLD_SIZE=each, **variables
-    )
+    return start_on_each(runner, tuple(hosts[place] for place in places), *script, LOCAL_WORLD_SIZE=each, **variables)
 
 
 @pytest.mark.parametrize("several", [3], indirect=True)

@@ -11,13 +11,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.engines.test_torchrun import COUNT, FOREVER
-from tests.hosts.namespaces import Host, missing, some_hosts
-from tests.hosts.test_servers_apart import MASTER_PORT, TRAINS, both_sides, common, counts, stand_once
-from tests.process import standing
-from tests.process.kills import COUNTING
-from tests.process.runner import Runner, Running
-from tests.process.training import TRAINING, numbers
+from tests.support.hosts.namespaces import Host, missing, some_hosts
+from tests.support.hosts.remote_servers import MASTER_PORT, TRAINS, both_sides, common, counts, stand_once
+from tests.support.hosts.scripts import COUNT, FOREVER
+from tests.support.processes import standing
+from tests.support.processes.kills import COUNTING
+from tests.support.processes.runner import Runner, Running
+from tests.support.processes.training import TRAINING, numbers
 
 pytestmark = pytest.mark.timeout(400)
 

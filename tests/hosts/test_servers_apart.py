@@ -10,19 +10,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from paceline.network.job_key import new_job_key
-from tests.engines.test_torchrun import COUNT, FOREVER, TRAIN
-from tests.hosts.namespaces import Host, missing, some_hosts
-from tests.process import standing
-from tests.process.kills import COUNTING
-from tests.process.runner import Ended, Runner, Running
-from tests.process.training import TRAINING, numbers
+from tests.support.hosts.namespaces import Host, missing, some_hosts
+from tests.support.hosts.remote_servers import MASTER_PORT, TRAINS, both_sides, common, counts, stand_once
+from tests.support.hosts.scripts import COUNT, FOREVER
+from tests.support.processes import standing
+from tests.support.processes.kills import COUNTING
+from tests.support.processes.runner import Runner, Running
+from tests.support.processes.training import TRAINING, numbers
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
-MASTER_PORT = "29517"
-
-# Without clipping, whose norm is of gradients that have crossed.
-TRAINS = TRAIN.replace("nn.utils.clip_grad_norm_(model.parameters(), 1.0)", "pass")
 
 
 @pytest.fixture(params=[3])
@@ -59,33 +55,6 @@ def agent(runner: Runner, hosts: tuple[Host, ...], node: int, host: Host, *argum
         *arguments,
         **(common(runner, hosts) | variables),
     )
-
-
-def common(runner: Runner, hosts: tuple[Host, ...]) -> dict[str, str]:
-    if not (runner.folder / "job.key").exists():
-        new_job_key(runner.folder / "job.key")
-    there = {"MASTER_ADDR": hosts[0].address, "MASTER_PORT": MASTER_PORT, "PACELINE_JOB_KEY_FILE": "job.key"}
-    return there | {"PACELINE_SERVERS": "2", "PACELINE_SERVERS_APART": "1"}
-
-
-def counts(ended: Ended) -> list[float]:
-    return list(json.loads((ended.folder / "counts.json").read_text()))
-
-
-def stand_once(runner: Runner) -> None:
-    """A script that counts; worker 0 stands still in epoch 1, until place 1 is written to."""
-    stands = "run.is_main and (epoch, steps) == (1, 1) and stand(1)"
-    standing.prepare(runner, [1])
-    runner.write("counting.py", COUNTING)
-    script = COUNT.replace("mark(counts", f"{stands}\n        mark(counts")
-    runner.write("count.py", f"from standing import stand\n{script}")
-
-
-def both_sides(running: list[Running]) -> Ended:
-    """How the coordinator ended; nobody else has ended otherwise."""
-    others, coordinator = [one.end() for one in running[1:]], running[0].end()
-    assert [coordinator.code, *(other.code for other in others)] == [0] * len(running), coordinator.err + others[0].err
-    return coordinator
 
 
 def test_workers_apart_from_servers_train_to_the_same_bits(runner: Runner, hosts: tuple[Host, ...]) -> None:

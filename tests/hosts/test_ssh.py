@@ -10,10 +10,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.engines.test_torchrun import FOREVER, TRAIN
-from tests.hosts.namespaces import Host
-from tests.hosts.ssh_server import FRIEND, SERVER, home_of_friend, processes_on, ssh_server, trust
-from tests.process.runner import Runner, Running
+from tests.support.hosts.namespaces import Host
+from tests.support.hosts.scripts import FOREVER, TRAIN
+from tests.support.hosts.ssh_server import FRIEND, SERVER, home_of_friend, processes_on, ssh_server, trust
+from tests.support.processes.runner import Runner, Running
 
 pytestmark = [
     pytest.mark.timeout(400),
@@ -49,12 +49,13 @@ def await_quiet(hosts: tuple[Host, Host]) -> None:
         assert time.monotonic() < until_s, left
 
 
+@pytest.mark.slow
 def test_one_command_trains_on_two_hosts(runner: Runner, hosts: tuple[Host, Host], path: str) -> None:
     runner.write("train.py", TRAIN)
     ended = start(runner, hosts, path, "train.py", "two.json").end()
     assert ended.code == 0, ended.err
     await_quiet(hosts)
-    runner.alone("train.py", "one.json")
+    runner.python("train.py", "one.json")
     two, one = (json.loads((runner.folder / name).read_text()) for name in ("two.json", "one.json"))
     for a, b in zip(two, one, strict=True):
         assert a == pytest.approx(b, rel=1e-12, abs=1e-12)

@@ -22,7 +22,7 @@ from paceline.network.connect import connect
 from paceline.network.link_ends import Disconnected, PeerConnected
 from paceline.network.tls import Credentials
 from paceline.protocol.hosts.link_session import VERSION, Hello, Peer, Refused
-from tests.hosts.ends import JOB, KEY, OTHER_KEY, WAIT_S, Pair, Push, Side, payload
+from tests.support.hosts.ends import JOB, KEY, OTHER_KEY, WAIT_S, Pair, Push, Side, payload
 
 MOST_BYTES = 64 * 2**20
 HELLO = Hello(JOB, Peer(7, "exchange"), b"s" * 16, 1, 0, 0, False)
@@ -142,6 +142,7 @@ def still_goes(pair: Pair) -> None:
     assert pair.server.other == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stranger", "says"),
     [

@@ -9,13 +9,13 @@ import struct
 import pytest
 
 from paceline.network.job_key import new_job_key
-from tests.engines.test_torchrun import COUNT, TRAIN, counts
-from tests.hosts.namespaces import CAPTURE, Host
-from tests.process.kills import COUNTING
-from tests.process.runner import Runner, Running
+from tests.support.hosts.namespaces import CAPTURE, Host
+from tests.support.hosts.scripts import COUNT, TRAIN, counts
+from tests.support.hosts.two_ranks import MASTER_PORT, start
+from tests.support.processes.kills import COUNTING
+from tests.support.processes.runner import Runner, Running
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
-MASTER_PORT = "29511"
 SECRET = 1234.56789
 
 # Every gradient and every parameter is one known number, over and over.
@@ -56,21 +56,6 @@ if run.is_main:
 """
 
 
-def start(
-    runner: Runner, hosts: tuple[Host, Host], script: str, *, secure: bool = True, **variables: str
-) -> list[Running]:
-    """One worker on each host."""
-    if secure:
-        new_job_key(runner.folder / "job.key")
-        variables["PACELINE_JOB_KEY_FILE"] = "job.key"
-    else:
-        variables["PACELINE_INSECURE"] = "1"
-    place = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1", "MASTER_ADDR": hosts[0].address, "MASTER_PORT": MASTER_PORT}
-    return [
-        runner.start_in(host.inside, script, RANK=str(rank), **place, **variables) for rank, host in enumerate(hosts)
-    ]
-
-
 def start_again(runner: Runner, hosts: tuple[Host, Host], script: str) -> Running:
     """A new process of worker 1."""
     place = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1", "MASTER_ADDR": hosts[0].address, "MASTER_PORT": MASTER_PORT}
@@ -87,6 +72,7 @@ def start_patient(runner: Runner, hosts: tuple[Host, Host]) -> list[Running]:
     return both
 
 
+@pytest.mark.slow
 def test_torchrun_on_two_hosts_is_one_process_on_the_whole_batch(runner: Runner, hosts: tuple[Host, Host]) -> None:
     runner.write("train.py", TRAIN)
     new_job_key(runner.folder / "job.key")

@@ -9,7 +9,7 @@ import signal
 
 import pytest
 
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 MAIN = """
 import sys
@@ -46,6 +46,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "told", "then"),

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from paceline.engine.process import allocator
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 FAULTS = """
 import os, resource, torch, paceline
@@ -47,6 +47,7 @@ def test_what_was_set_is_forgotten() -> None:
     assert environment == {"PATH": "/bin"}
 
 
+@pytest.mark.no_fork_server
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("mine", "says"),

@@ -6,7 +6,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 # The lines that a user adds end in "# added".
 SCRIPT = """
@@ -85,6 +85,7 @@ except paceline.PacelineError as error:
 """
 
 
+@pytest.mark.no_fork_server
 def test_the_three_lines_change_no_bit_of_a_script_that_runs_alone(runner: Runner) -> None:
     plain = [line for line in SCRIPT.splitlines() if not line.endswith("# added")]
     runner.write("plain.py", "\n".join(plain))
@@ -100,6 +101,7 @@ def test_the_three_lines_change_no_bit_of_a_script_that_runs_alone(runner: Runne
     assert not (runner.folder / "runs").exists()
 
 
+@pytest.mark.no_fork_server
 @pytest.mark.long
 def test_a_script_alone_needs_no_linux_and_makes_a_directory_only_when_asked(runner: Runner) -> None:
     ended = runner.python(str(runner.write("train.py", ELSEWHERE + SCRIPT + LOOKING)), "ours.safetensors")

@@ -8,8 +8,8 @@ import signal
 
 import pytest
 
-from tests.process.kills import COUNTING
-from tests.process.runner import Ended, Runner, await_death, open_pids
+from tests.support.processes.kills import COUNTING
+from tests.support.processes.runner import Ended, Runner, await_death, open_pids
 
 SAMPLES = 400
 
@@ -57,6 +57,7 @@ def resumed(runner: Runner, first: Ended, epochs: int) -> Ended:
     return ended
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pace", ["sync", pytest.param("async", marks=pytest.mark.long)])
 def test_after_all_its_processes_were_killed(pace: str, runner: Runner) -> None:
     runner.write("counting.py", COUNTING)
@@ -73,6 +74,7 @@ def test_after_all_its_processes_were_killed(pace: str, runner: Runner) -> None:
     resumed(runner, killed, killed.metrics[-1]["epoch"] + 2)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("fails", "rank", "options"),

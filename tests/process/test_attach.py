@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import signal
 
-from tests.process.runner import Runner
+import pytest
+
+from tests.support.processes.runner import Runner
 
 TALKS = """
 import itertools, torch, paceline
@@ -19,6 +21,7 @@ for step in itertools.count():
 """
 
 
+@pytest.mark.slow
 def test_another_terminal_shows_and_stops_a_run(runner: Runner) -> None:
     running = runner.start_run(TALKS, "--workers", "1")
     running.until("it trains")

@@ -7,9 +7,9 @@ import signal
 
 import pytest
 
-from tests.process.kills import COUNTING
-from tests.process.runner import Ended, Runner
-from tests.process.standing import at, prepare
+from tests.support.processes.kills import COUNTING
+from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.standing import at, prepare
 
 # Worker 2 may die in the second epoch, when sizes have changed. Later in this epoch, worker 0 may stand still.
 SCRIPT = """

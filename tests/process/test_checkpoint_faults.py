@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from paceline.engine.checkpoint.checkpoints import Checkpoints
-from tests.process.runner import ROOT, TIMEOUT_S
+from tests.support.paths import ROOT
+from tests.support.processes.runner import TIMEOUT_S
 
 # What both ways of killing begin with. argv: how, a folder, the step to write.
 WRITER = """

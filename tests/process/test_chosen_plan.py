@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.chosen_plan import FARTHEST, WAYS, Regret
-from benchmarks.five_trainings import TRAININGS
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 
 @pytest.mark.parametrize(("speeds", "times"), [([100, 200, 300], 1.0), ([90, 100, 120], 2.0)])
@@ -18,7 +17,7 @@ def test_regret_is_the_median_of_ratios_within_a_round(speeds: list[float], time
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("job", TRAININGS)
+@pytest.mark.parametrize("job", ["mlp", "recommender", "sounds"])  # dense, sparse, and a loader that computes
 def test_every_way_trains(job: str, tmp_path: Path) -> None:
     runner = Runner(tmp_path, timeout_s=600)
     try:

@@ -7,23 +7,8 @@ from pathlib import Path
 
 import pytest
 
-TRAIN = """
-import torch
-from torch.utils.data import DataLoader, TensorDataset
+from tests.support.processes.printing_script import TRAIN
 
-import paceline
-
-run = paceline.init()
-model = torch.nn.Linear(3, 1)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-loader = DataLoader(TensorDataset(torch.ones(40, 3)), batch_size=2)
-model, optimizer, loader = run.wrap(model, optimizer, loader)
-for (x,) in loader:
-    optimizer.zero_grad()
-    model(x).mean().backward()
-    optimizer.step()
-    print("a step", flush=True)
-"""
 CASES = {
     "closed": "{command} >&- 2>&-",
     "full": "{command} >/dev/full",
@@ -31,6 +16,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("line", CASES.values(), ids=CASES)
 def test_a_training_outlives_its_output(tmp_path: Path, line: str) -> None:

@@ -7,8 +7,8 @@ import signal
 
 import pytest
 
-from tests.process import kills
-from tests.process.runner import Runner
+from tests.support.processes import kills
+from tests.support.processes.runner import Runner
 
 SAMPLES, EPOCHS, KILLS = 600, 2, 4
 WRAP = "optimizer, loader = run.wrap(optimizer, loader)\n"

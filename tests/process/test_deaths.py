@@ -8,8 +8,8 @@ import re
 
 import pytest
 
-from tests.process import kills
-from tests.process.runner import Ended, Runner, await_death, open_pids
+from tests.support.processes import kills
+from tests.support.processes.runner import Ended, Runner, await_death, open_pids
 
 # Dies in a state that is told on its command line. Worker 1 has fewer batches than worker 0 in every pass.
 DYING = """
@@ -273,6 +273,7 @@ for (x,) in loader:
 """
 
 
+@pytest.mark.slow
 def test_a_period_ends_in_the_round_of_a_worker_that_has_died_in_it(runner: Runner) -> None:
     """Nobody else can close that round."""
     options = ["--pace", "local:2", "--assign", "round_robin", "--restarts", "1"]

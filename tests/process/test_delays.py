@@ -2,8 +2,9 @@
 
 import pytest
 
-from tests.process.flights import make_flights
-from tests.process.runner import ROOT, Runner
+from tests.support.paths import ROOT
+from tests.support.processes.flights import make_flights
+from tests.support.processes.runner import Runner
 
 
 @pytest.mark.long

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.process.runner import Ended, Runner
+from tests.support.processes.runner import Ended, Runner
 
 # A small training script with a place for something wrong before its wrap, in its wrap, and in its loop.
 SCRIPT = """
@@ -120,7 +120,7 @@ UNSUITABLE = {
 }
 
 
-# In the first two no other process has a part; tests/unit/engine/test_training_loop.py has the last one.
+# In the first two no other process has a part; tests/jobs/test_training_loop.py has the last one.
 IN_ONE_PROCESS = {"a batch without a count", "LBFGS", "a wrap of worker 0 alone"}
 
 
@@ -209,6 +209,7 @@ def test_launch_without_a_main_guard_is_named(runner: Runner) -> None:
     assert "if __name__ == '__main__':" in ended.err
 
 
+@pytest.mark.slow
 def test_launch_names_what_cannot_be_sent_to_workers(runner: Runner) -> None:
     lines = "def work(*things):\n    pass\n\n\nif __name__ == '__main__':\n    import paceline\n\n    paceline.launch"
     for call in ("(work, (lambda: 1,))", "(lambda rank: 1)"):
@@ -240,6 +241,8 @@ resource.setrlimit(resource.RLIMIT_AS, (used + (16 << 20), resource.RLIM_INFINIT
 """
 
 
+@pytest.mark.slow
+@pytest.mark.no_fork_server
 def test_shared_memory_that_a_limit_forbids_ends_the_run_with_a_sentence(runner: Runner) -> None:
     runner.write("train.py", script().replace("nn.Linear(4, 3)", "nn.Linear(4, 100_000)"))
     ended = runner.python("-c", LIMITED_FILES)
@@ -251,6 +254,7 @@ def test_shared_memory_that_a_limit_forbids_ends_the_run_with_a_sentence(runner:
     assert (ended.answer["status"], ended.answer["exit_code"]) == ("failed", 4)
 
 
+@pytest.mark.no_fork_server
 @pytest.mark.long
 def test_shared_memory_that_a_worker_cannot_map_ends_the_run_with_a_sentence(runner: Runner) -> None:
     large = script(before=LIMITED_SPACE).replace("nn.Linear(4, 3)", "nn.Linear(4, 3_000_000)")

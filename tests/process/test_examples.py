@@ -9,7 +9,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.process.runner import ROOT, Ended, Runner
+from tests.support.paths import ROOT
+from tests.support.processes.runner import Ended, Runner
 
 EXAMPLES = ROOT / "examples"
 

@@ -9,7 +9,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.process.runner import ROOT, Runner
+from tests.support.paths import ROOT
+from tests.support.processes.runner import Runner
 
 SCRIPT = str(ROOT / "examples" / "finetune.py")
 
@@ -29,6 +30,7 @@ def make_tiny_model(folder: Path) -> None:
     model.save_pretrained(folder)
 
 
+@pytest.mark.slow
 def test_two_workers_train_the_adapter_that_one_would(runner: Runner) -> None:
     make_tiny_model(runner.folder / "tiny")
     runner.write("notes.txt", "Pack my box with five dozen liquor jugs. " * 100)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 SCRIPT = """
 import sys
@@ -146,11 +146,13 @@ def test_run_ends_before_it_trains_if_the_user_wants_that(runner: Runner) -> Non
     assert "weights" not in ended.out
 
 
+@pytest.mark.slow
 def test_files_that_the_script_writes_get_each_entry_once(runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", args=["writes"])
     assert (ended.folder / "steps.txt").read_text() == "0 1 2 3 "
 
 
+@pytest.mark.slow
 def test_what_the_script_pushes_to_a_store_counts_once(runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", args=["pushes"])
     assert "pushed 64.0" in ended.out

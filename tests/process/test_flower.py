@@ -16,12 +16,14 @@ from torch import nn
 
 from paceline.cli.main import answer
 
-pytest.importorskip("flwr", reason="Flower is not installed (make flower installs it)")
+pytest.importorskip("flwr", reason="Flower is not installed (make ci installs it)")
 
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
-from tests.federation import Direct, federation, load
+from tests.support.processes.federation import Direct, federation, load
+
+pytestmark = pytest.mark.slow
 
 SCRIPT = """\
 import os

@@ -7,9 +7,9 @@ import signal
 
 import pytest
 
-from tests.process.kills import COUNTING
-from tests.process.runner import Ended, Runner, await_death, open_pids
-from tests.process.standing import at, prepare
+from tests.support.processes.kills import COUNTING
+from tests.support.processes.runner import Ended, Runner, await_death, open_pids
+from tests.support.processes.standing import at, prepare
 
 # Worker 3 dies in the second epoch, after a few steps. When it has trained on one batch of what is left of that one's
 # part, and is at another, worker 2 dies, or worker 0 stands, if they are to. Worker 0 writes how often each sample was
@@ -64,6 +64,7 @@ def check(ended: Ended, *lost: int) -> None:
     await_death(open_pids(process["pid"] for process in ended.info["processes"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("second", [pytest.param("lives", marks=pytest.mark.long), "dies"])
 @pytest.mark.parametrize(
     "options",

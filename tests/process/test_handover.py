@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 # Each worker has 30 batches. A newcomer has the other worker's count, and its own schedule.
 SCRIPT = """

@@ -9,46 +9,10 @@ import signal
 
 import pytest
 
-from tests.process import kills
-from tests.process.runner import ROOT, Ended, Runner, Running
-
-# Endless; every worker writes the rounds it has finished and how it was interrupted.
-ENDLESS = """
-import atexit
-import signal
-import sys
-
-import torch
-from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
-
-import paceline
-
-run = paceline.init()
-model = nn.Linear(6, 1)
-optimizer = torch.optim.Adam(model.parameters())
-loader = DataLoader(TensorDataset(torch.randn(52, 6)), batch_size=4)
-model, optimizer, loader = run.wrap(model, optimizer, loader)
-atexit.register(print, "left")
-signal.signal(signal.SIGHUP, lambda *_: print("hung up"))
-signal.signal(signal.SIGUSR1, lambda *_: sys.exit())
-print("training")
-try:
-    while True:
-        for (x,) in loader:
-            optimizer.zero_grad()
-            model(x).pow(2).mean().backward()
-            optimizer.step()
-            if run.is_main:
-                print("round", run.step)
-except KeyboardInterrupt:
-    print("interrupted after round", run.step)
-    while "--deaf" in sys.argv:
-        pass
-    raise
-finally:
-    print("cleaned up")
-"""
+from tests.support.paths import ROOT
+from tests.support.processes import kills
+from tests.support.processes.endless_script import ENDLESS
+from tests.support.processes.runner import Ended, Runner, Running
 
 # Tells when the zygote has begun to import torch; nothing else could be seen of that from outside.
 TELLING = """
@@ -77,6 +41,7 @@ def begin(runner: Runner) -> Running:
     return running
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "number", [pytest.param(signal.SIGINT, marks=pytest.mark.long), signal.SIGHUP]
 )  # SIGINT: test_paces.py too
@@ -98,6 +63,7 @@ def test_all_workers_stop_after_the_same_round_and_clean_up(number: int, runner:
     assert ended.out.splitlines()[-4:-1] == [f"interrupted after round {rounds}", "cleaned up", "left"]
 
 
+@pytest.mark.slow
 def test_a_signal_that_the_script_handles_is_left_to_it(runner: Runner) -> None:
     running = runner.start_run(ENDLESS)
     running.until("round 20\n")
@@ -109,6 +75,7 @@ def test_a_signal_that_the_script_handles_is_left_to_it(runner: Runner) -> None:
         assert "interrupted" not in log
 
 
+@pytest.mark.slow
 def test_a_termination_of_all_processes_saves_a_checkpoint_too(runner: Runner) -> None:
     """As by SLURM and systemd, which do not only end the process that they have started."""
     loads_in_processes = ENDLESS.replace("batch_size=4", "batch_size=4, num_workers=1")
@@ -143,6 +110,7 @@ def test_the_second_ends_a_script_that_does_not_listen(runner: Runner) -> None:
     assert "cleaned up" not in ended.out + ended.log(1)
 
 
+@pytest.mark.no_fork_server
 @pytest.mark.long
 def test_a_termination_during_the_start_is_obeyed_in_the_first_round(runner: Runner) -> None:
     running = begin(runner)
@@ -154,6 +122,7 @@ def test_a_termination_during_the_start_is_obeyed_in_the_first_round(runner: Run
     assert ended.out.splitlines()[:-1] in (first_round, [])
 
 
+@pytest.mark.no_fork_server
 @pytest.mark.long
 def test_two_during_the_start_end_it_before_the_script_begins(runner: Runner) -> None:
     running = begin(runner)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 # 10 batches an epoch for each worker. Worker 0 dies before its 15th. The last rate is right if ``step`` is.
 SCRIPT = """
@@ -53,6 +53,7 @@ print(f"last rate {rate:.4f}", kept.best if IS_KEPT else "")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", ["2", pytest.param("1", marks=pytest.mark.long)])
 def test_a_worker_that_is_replaced_has_its_own_numbers_again(workers: str, runner: Runner) -> None:
     """Also those that only worker 0 had, and those of the only worker."""
@@ -65,6 +66,7 @@ def test_a_worker_that_is_replaced_has_its_own_numbers_again(workers: str, runne
     assert ("the state of the Linear begins anew" in ended.err) == (workers == "1")
 
 
+@pytest.mark.slow
 def test_numbers_and_averages_that_a_replacement_has_lost_are_named(runner: Runner) -> None:
     ended = runner.run(SCRIPT, args=["dies"])
     assert ended.code == 0, ended.err

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from tests.process import kills
-from tests.process.runner import Runner, await_death, open_pids
+from tests.support.processes import kills
+from tests.support.processes.runner import Runner, await_death, open_pids
 
 SAMPLES, EPOCHS, KILLS = 1200, 3, 6
 
@@ -38,6 +38,7 @@ def test_whoever_is_killed_each_sample_counts_once_an_epoch(options: str, runner
     await_death(open_pids(process["pid"] for process in ended.info["processes"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", ["--pace sync", pytest.param("--pace async --assign round_robin", marks=pytest.mark.long)]
 )
@@ -60,3 +61,43 @@ def test_an_exception_in_a_loop_is_no_end_of_its_pass(options: str, runner: Runn
     assert ended.code == 0, ended.err
     assert any(event.get("kind") == "raised" for event in ended.events)
     assert json.loads((ended.directory / "counts.json").read_text()) == [EPOCHS] * SAMPLES
+
+
+# In the middle of each epoch worker 1 or 2 kills itself. After each, worker 0 prints the threads and descriptors
+# of itself and of the launcher.
+HOLDS = """
+import json, os, signal
+
+from counting import job, mark
+
+import paceline
+
+run = paceline.init()
+counts, optimizer, loader = job(96)
+optimizer, loader = run.wrap(optimizer, loader)
+for epoch in range(14):
+    for step, (numbers,) in enumerate(loader):
+        mark(counts, numbers)
+        if step == 1 and run.rank == 1 + epoch % 2 and not os.path.exists(f"died-{epoch}"):
+            open(f"died-{epoch}", "w").close()
+            os.kill(os.getpid(), signal.SIGKILL)
+        optimizer.step()
+    if run.rank == 0:
+        processes = json.loads((run.directory / "run.json").read_text())["processes"]
+        launcher = next(one["pid"] for one in processes if one["role"] == "front")
+        held = [len(os.listdir(f"/proc/{pid}/{what}")) for pid in (os.getpid(), launcher) for what in ("task", "fd")]
+        print("holds", json.dumps(held))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("groups", ["gloo", "off"])
+def test_deaths_leave_no_threads_or_descriptors_in_survivors(groups: str, runner: Runner) -> None:
+    """Each death makes the survivors form new process groups, which have three threads each."""
+    runner.write("counting.py", kills.COUNTING)
+    ended = runner.start_run(HOLDS, "--workers", "3", "--restarts", "100", PACELINE_GROUPS=groups).end()
+    assert ended.code == 0, ended.err
+    assert sum(event.get("kind") == "died" for event in ended.events) >= 10
+    held = [json.loads(line.removeprefix("holds")) for line in ended.log(0).splitlines() if line.startswith("holds")]
+    for counts in zip(*held, strict=True):
+        assert min(counts[-3:]) <= max(counts[:3]), held

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import paceline
 from paceline.errors import ScriptError, UsageError
 from paceline.events import Output, Started, Summary
-from tests.process.runner import Ended, Runner, await_death, open_pids
+from tests.support.processes.runner import Ended, Runner, await_death, open_pids
 
 # A run that succeeds, from a thread, and one that fails. Behind each it prints what differs from before. Nothing may be
 # left to the garbage collector.
@@ -115,6 +115,7 @@ def spawning(tmp_path_factory: pytest.TempPathFactory) -> Ended:
     return ended
 
 
+@pytest.mark.slow
 def test_launch_runs_a_function_in_every_worker_as_spawn_does(spawning: Ended) -> None:
     assert spawning.err == ""
 

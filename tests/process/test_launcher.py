@@ -14,9 +14,9 @@ import pytest
 
 import paceline
 from paceline.events import Record, Started
-from tests.process import kills, standing
-from tests.process.runner import Runner, await_death, open_pids
-from tests.process.test_interrupt import ENDLESS
+from tests.support.processes import kills, standing
+from tests.support.processes.endless_script import ENDLESS
+from tests.support.processes.runner import Runner, await_death, open_pids
 
 SAMPLES, EPOCHS = 600, 3
 
@@ -128,6 +128,7 @@ def test_a_slow_watcher_stops_no_launcher_and_its_error_ends_the_run_and_comes_o
         assert json.loads((directory / name).read_text())["status"] == "failed"
 
 
+@pytest.mark.slow
 def test_a_run_trains_on_while_its_files_cannot_grow_and_then_writes_what_is_missing(runner: Runner) -> None:
     """From the first round on, no file of the launcher may be larger than 10 KB, until it has said so."""
     running = runner.start_run(ENDLESS)

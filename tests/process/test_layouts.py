@@ -9,7 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.process.runner import Ended, Runner
+from tests.support.processes.runner import Ended, Runner
 
 TRAINING = """
 import sys
@@ -228,6 +228,7 @@ def long(*fault: str) -> object:
     return pytest.param(*fault, marks=pytest.mark.long)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("who", "when", "how", "reason"),
     [

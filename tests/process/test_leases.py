@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 COUNTS = """
 import time
@@ -48,6 +48,7 @@ main()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pace", "servers", "loaders"),
     [

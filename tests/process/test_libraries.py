@@ -7,13 +7,14 @@ from importlib.util import find_spec
 
 import pytest
 
-from tests import readme
-from tests.process.runner import Runner
+from tests.support import readme
+from tests.support.processes.runner import Runner
 
 TEXT = (readme.ROOT / "docs" / "libraries.md").read_text(encoding="utf-8")
 SCRIPTS = {name: body for body in readme.blocks(TEXT, "python") for name in re.findall(r"\A# (\w+\.py)\n", body)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "library"), [("trainer.py", "transformers"), ("digits.py", "lightning")])
 def test_a_script_of_another_library_trains_as_with_one_worker(name: str, library: str, runner: Runner) -> None:
     if find_spec(library) is None:
@@ -31,6 +32,7 @@ def test_a_script_of_another_library_trains_as_with_one_worker(name: str, librar
     assert together == pytest.approx(alone, abs=9)
 
 
+@pytest.mark.slow
 def test_accelerates_loop_trains_each_sample_once_an_epoch(runner: Runner) -> None:
     pytest.importorskip("accelerate")
     loop = next(body for body in readme.blocks(TEXT, "python") if "accelerator.prepare" in body)

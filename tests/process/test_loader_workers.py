@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 SCRIPT = """
 import json
@@ -43,6 +43,7 @@ for epoch in range(2):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["keep", pytest.param("anew", marks=pytest.mark.long)])
 def test_its_processes_load_for_each_worker_and_end_with_the_run(how: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, args=[how])

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 SCRIPT = """
 from pathlib import Path

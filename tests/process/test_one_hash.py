@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.hashes import Disturbed, train
+from tests.support.processes.hashes import Disturbed, train
 
 
 def _assert_one_hash(folder: Path, way: Disturbed) -> None:

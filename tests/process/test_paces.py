@@ -1,6 +1,6 @@
 """`paceline run --pace ...` with real processes: each pace trains, and its files say what was done.
 
-That a pace does what it promises is shown in tests/unit/engine; here it is held against the files of a run.
+That a pace does what it promises is shown in tests/jobs; here it is held against the files of a run.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.runner import Ended, Runner
+from tests.support.processes.runner import Ended, Runner
 
 SAMPLES, BATCH, PASSES, WORKERS = 96, 4, 4, 2
 
@@ -123,20 +123,6 @@ def test_dropped_pushes_are_told_and_their_samples_come_again(runner: Runner) ->
     assert ended.answer["dropped"] == dropped
     assert all(metric["staleness"] == 0 for metric in ended.metrics)
     falls(ended)
-
-
-@pytest.mark.long  # tests/unit/engine/test_paces_end.py has it at every pace
-@pytest.mark.parametrize(("pace", "servers", "more"), [("async:3", 1, 2), ("local:4", 0, 0)])
-def test_steps_are_as_many_samples_at_every_pace(pace: str, servers: int, more: int, runner: Runner) -> None:
-    """Nine steps of two workers are 18 batches. With three local steps in a push the last may be of up to two more."""
-    options = ["--pace", pace, "--workers", "2", "--servers", str(servers), "--steps", "9", "--assign", "round_robin"]
-    ended = runner.run(TRAIN, *options)
-    assert ended.code == 0, ended.err
-    assert ended.answer["reason"] == "9 steps done"
-    assert 18 * BATCH <= ended.answer["samples"] <= (18 + more) * BATCH
-    assert said(ended.out, "model") == said(ended.log(1), "model")
-    if not more:
-        assert ended.metrics[-1]["step"] == 9
 
 
 ENDLESS = """

@@ -3,7 +3,7 @@
 import pytest
 from safetensors.torch import load_file
 
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 OFFICE = """
 import json, os, signal
@@ -51,6 +51,7 @@ def trained(log: str) -> str:
     return next(line for line in log.splitlines() if line.startswith("trained"))
 
 
+@pytest.mark.slow
 def test_killed_party_is_replaced_and_the_result_is_that_without_parties(runner: Runner) -> None:
     plain = runner.run(AIRLINE, args=["show"])
     apart = runner.run(AIRLINE, "--apart", "weather", "--leave", "trained.safetensors", args=["show", "kill"])

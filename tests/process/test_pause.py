@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.patience import patience
-from tests.process.test_closed_output import TRAIN
+from tests.support.patience import patience
+from tests.support.processes.printing_script import TRAIN
 
 
 def state(pid: int) -> str:

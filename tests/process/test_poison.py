@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.process.runner import Ended, Runner
+from tests.support.processes.runner import Ended, Runner
 
 # Worker 1's batches of some steps are poisoned; worker 0 leaves what came of it.
 POISONED = """

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 TRAINS = """
 import torch

@@ -6,7 +6,8 @@ import subprocess
 
 import pytest
 
-from tests.process.runner import ROOT, Runner
+from tests.support.paths import ROOT
+from tests.support.processes.runner import Runner
 from tests.versions import ENVIRONMENTS, conda
 
 # As in the Pythons of conda-forge, which are compiled for an older C library.
@@ -41,6 +42,7 @@ for x, y in loader:
 """
 
 
+@pytest.mark.slow
 def test_trains_without_the_functions_that_conda_s_python_lacks(runner: Runner) -> None:
     runner.write("sitecustomize.py", AS_IN_CONDA)
     found = f"{runner.folder}:{ROOT}"
@@ -52,6 +54,7 @@ def test_trains_without_the_functions_that_conda_s_python_lacks(runner: Runner) 
 
 
 @pytest.mark.long
+@pytest.mark.downloads
 @pytest.mark.timeout(1200)  # installs PyTorch, if `make versions` has not done so
 @pytest.mark.skipif(conda() is None, reason="needs micromamba, mamba or conda")
 def test_trains_with_a_python_of_conda_forge(runner: Runner) -> None:

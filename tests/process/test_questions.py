@@ -6,7 +6,10 @@ import os
 import subprocess
 import sys
 
-from tests.process.runner import ROOT, Runner
+import pytest
+
+from tests.support.paths import ROOT
+from tests.support.processes.runner import Runner
 
 ASKS = """
 import paceline
@@ -17,6 +20,7 @@ print(f"answer {answer}")
 """
 
 
+@pytest.mark.slow
 def test_a_question_is_seen_and_every_worker_gets_the_answer(runner: Runner) -> None:
     runner.write("asks.py", ASKS)
     with subprocess.Popen(

@@ -1,7 +1,7 @@
 """Commands that the manual shows work: each is run here, with less to do.
 
-Those of which `make test` starts others of the same kind are for `make long`. That every other command exists, with its
-options, is what tests/unit/test_readme.py finds.
+Those of which `make test` starts others of the same kind are marked ``long``. tests/project/test_readme.py checks that
+every other command exists, with its options.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ import shlex
 
 import pytest
 
-from tests import readme
-from tests.process.flights import make_flights
-from tests.process.runner import Runner
+from tests.support import readme
+from tests.support.processes.flights import make_flights
+from tests.support.processes.runner import Runner
 
 PAGES = [page.read_text(encoding="utf-8") for page in readme.MANUAL if page.name != "libraries.md"]
 
@@ -71,6 +71,7 @@ _NUMBER = re.compile(r"\d[\d.,:-]*( s\b)?")  # also a time, such as 7.1 s or 0:1
 TORCHRUN = {"PET_STANDALONE": "1", "PET_LOCAL_ADDR": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
 
 
+@pytest.mark.no_fork_server
 def test_the_first_example_prints_what_the_readme_shows(runner: Runner) -> None:
     """Only numbers differ, and the first epochs may already be better or worse."""
     text = readme.ENGLISH.read_text(encoding="utf-8")
@@ -104,6 +105,8 @@ def test_command_works(command: str, runner: Runner) -> None:
     (runner.folder / "examples").symlink_to(readme.ROOT / "examples")
     program, *arguments = shlex.split(f"{command} {LESS[command]}")
     variables = TORCHRUN if program == "torchrun" else {}
-    ended = runner.start(*PROGRAMS[program], *arguments, PYTHONPATH=make_flights(runner), **variables).end()
+    if "delays.py" in command or "demo columns" in command:
+        variables = {"PYTHONPATH": make_flights(runner)}
+    ended = runner.start(*PROGRAMS[program], *arguments, **variables).end()
     assert ended.code == 0, f"{ended.out}\n{ended.err}"
     assert ended.out.strip()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 RELEASED = Path(__file__).with_name("released")
 

@@ -11,33 +11,15 @@ import pytest
 import torch
 
 from paceline.engine.checkpoint.checkpoints import Checkpoints
-from tests.process import kills, standing
-from tests.process.runner import Ended, Runner
-from tests.process.training import TRAINING, numbers
+from tests.support.processes import kills, standing
+from tests.support.processes.resumes import interrupted, resumed
+from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.training import TRAINING, numbers
 
 
 def trained(runner: Runner, *options: str, args: list[str]) -> Ended:
     standing.prepare(runner, [])
     return runner.run(TRAINING, *options, args=args)
-
-
-def interrupted(runner: Runner, script: str, *options: str, args: list[str], place: int) -> Ended:
-    """Ctrl-C while worker 0 stands there: a checkpoint is saved."""
-    standing.prepare(runner, [place])
-    running = runner.start_run(script, *options, args=args)
-    with standing.at(runner, running, place) as events:
-        running.signal(signal.SIGINT)
-        events.until("stopping after this step")
-    ended = running.end()
-    assert ended.code == 130, ended.err
-    (saved,) = [event["text"] for event in ended.events if event.get("kind") == "checkpoint"]
-    assert " saved in " in saved
-    assert f"Stopped. Continue with: paceline resume {ended.directory.name}" in ended.err.splitlines()
-    return ended
-
-
-def resumed(runner: Runner, ended: Ended, *options: str) -> Ended:
-    return runner.paceline("resume", "--json", *options, str(ended.directory))
 
 
 @pytest.mark.parametrize(
@@ -61,7 +43,7 @@ def test_ctrl_c_and_resume_leave_the_same_bits(options: str, stop_at: int, runne
     assert ended.summary["samples"] == whole.summary["samples"]
 
 
-@pytest.mark.long  # tests/unit/engine/test_saved_by_time.py has it in one process
+@pytest.mark.long  # tests/jobs/test_saved_by_time.py has it in one process
 @pytest.mark.parametrize("pace", ["sync", "async"])
 def test_checkpoints_come_by_the_clock(pace: str, runner: Runner) -> None:
     runner.write("counting.py", kills.COUNTING)
@@ -292,12 +274,13 @@ if run.is_main:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [(2, 3), pytest.param((2, 3, 1), marks=pytest.mark.long)])
 def test_with_another_number_of_workers_and_the_same_global_batch_the_result_is_that_of_one_process(
     workers: tuple[int, ...], runner: Runner
 ) -> None:
     """Each time within an epoch of 8 steps, so that batches of another size have to go on where the last have ended."""
-    expected = runner.alone(str(runner.write("train.py", GLOBAL_BATCH)))
+    expected = runner.python(str(runner.write("train.py", GLOBAL_BATCH)))
     begun, *others = map(str, workers)
     ended = runner.run(GLOBAL_BATCH, "--workers", begun, "--checkpoint-every", "1", "--steps", "3")
     for count, steps in zip(others, [*["5"] * (len(others) - 1), "1000"], strict=True):
@@ -344,6 +327,7 @@ if run.is_main:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dies", ["0", pytest.param("1", marks=pytest.mark.long)])
 def test_a_replacement_whose_script_continues_from_its_own_checkpoint_loses_no_epoch(dies: str, runner: Runner) -> None:
     runner.write("counting.py", kills.COUNTING)
@@ -375,6 +359,7 @@ if run.is_main:
 """
 
 
+@pytest.mark.no_fork_server
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "sizes"),
@@ -479,7 +464,7 @@ def test_a_run_with_a_schedule_of_numpy_and_a_loss_of_nan_is_resumed(runner: Run
 def test_at_another_pace_the_optimizer_and_the_steps_continue(before: str, then: str, runner: Runner) -> None:
     """A single worker trains as one process does at every pace."""
     script = GLOBAL_BATCH.replace("SGD(model.parameters(), lr=0.05, momentum=0.9)", "Adam(model.parameters(), lr=0.05)")
-    expected = runner.alone(str(runner.write("train.py", script)))
+    expected = runner.python(str(runner.write("train.py", script)))
     first = runner.run(script, "--workers", "1", "--pace", before, "--checkpoint-every", "6", "--steps", "6")
     ended = resumed(runner, first, "--pace", then, "--steps", "1000")
     assert ended.out.splitlines()[0] == expected.out.strip()

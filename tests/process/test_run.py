@@ -13,7 +13,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.process.runner import Ended, Runner
+from tests.support.processes.runner import Ended, Runner
 
 SAMPLES, BATCH, EPOCHS = 50, 4, 2
 
@@ -78,7 +78,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Callable[[int], Ended]:
     @cache
     def train(batch: int) -> Ended:
         runner = Runner(tmp_path_factory.mktemp("alone"))
-        ended = runner.alone(str(runner.write("train.py", TRAIN)), "--batch", str(batch))
+        ended = runner.python(str(runner.write("train.py", TRAIN)), "--batch", str(batch))
         assert ended.code == 0, ended.err
         return ended
 
@@ -113,6 +113,7 @@ def test_n_workers_train_as_one_process_on_the_whole_batch(
     assert sorted(roles) == sorted(wanted)
 
 
+@pytest.mark.slow
 def test_a_run_tells_all_of_itself_and_its_config_runs_again(runner: Runner) -> None:
     own = ["--shuffle", "--workers", "9", "--steps=1", "--json", "--", "a b", "", "-h", "--seed"]
     runner.write("train.py", TRAIN)
@@ -366,6 +367,7 @@ def test_processes_are_called_by_what_they_are(runner: Runner) -> None:
         assert zygote == "name paceline:zygote [b'paceline:zygote']"
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("groups", "told"), [("gloo", "SGD · gradients by gloo"), ("off", "shared memory (no NCCL: PACELINE_GROUPS=off)")]

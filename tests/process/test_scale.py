@@ -11,9 +11,9 @@ import pytest
 
 from paceline.engine.launcher.scale_requests import ask
 from paceline.protocol import messages
-from tests.process.kills import COUNTING
-from tests.process.runner import Runner, Running
-from tests.process.standing import at, prepare
+from tests.support.processes.kills import COUNTING
+from tests.support.processes.runner import Runner, Running
+from tests.support.processes.standing import at, prepare
 
 SAMPLES, EPOCHS = 800, 7
 
@@ -69,6 +69,7 @@ def start(runner: Runner, *options: str) -> Running:
     return runner.start_run(SCRIPT, *options, args=[str(SAMPLES), str(EPOCHS)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

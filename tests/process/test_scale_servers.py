@@ -10,9 +10,9 @@ import signal
 
 import pytest
 
-from tests.process import kills
-from tests.process.runner import Ended, Runner
-from tests.process.standing import at, prepare
+from tests.support.processes import kills
+from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.standing import at, prepare
 
 SAMPLES, EPOCHS, KILLS = 1200, 7, 6
 LONG = pytest.mark.long

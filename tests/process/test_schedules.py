@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import optim
 
-from tests.process.runner import Ended, Runner
+from tests.support.processes.runner import Ended, Runner
 
 LENGTH = 41  # steps; one more than a worker takes
 
@@ -66,6 +66,7 @@ def assert_as_in_one_process(ended: Ended) -> None:
         assert [float(rate) for rate in rates] == pytest.approx(of_one_process(), rel=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrapped", ["", pytest.param("wrapped", marks=pytest.mark.long)])
 def test_rates_stay_those_of_one_process_when_worker_0_is_killed(wrapped: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, args=["dies", wrapped])

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 
-from tests.process.runner import Runner
+import pytest
+
+from tests.support.processes.runner import Runner
 
 SCRIPT = """
 import os
@@ -46,6 +48,7 @@ for numbers in loader:
 """
 
 
+@pytest.mark.slow
 def test_files_of_a_run_follow_the_umask(runner: Runner) -> None:
     """So a colleague of the same group can resume the run."""
     before = os.umask(0o002)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 # Worker 1 comes to a stop once in each epoch but the last, or stops the server.
 STUCK = """
@@ -69,6 +69,7 @@ TOLD = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("faults", "options"),
     [

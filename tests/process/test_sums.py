@@ -6,8 +6,8 @@ import os
 
 import pytest
 
-from tests.process.runner import Ended, Runner
-from tests.process.test_resume import interrupted, resumed
+from tests.support.processes.resumes import interrupted, resumed
+from tests.support.processes.runner import Ended, Runner
 
 # Each worker's loss is best in another epoch. Ends with what the script has decided by.
 SCRIPT = """

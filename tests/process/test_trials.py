@@ -9,7 +9,7 @@ from textwrap import indent
 
 import pytest
 
-from tests.process.runner import Ended, Runner
+from tests.support.processes.runner import Ended, Runner
 
 WRITES = """
 import os, shutil, sqlite3, subprocess

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.process.runner import Runner
+from tests.support.processes.runner import Runner
 
 # The gradient of each parameter is known, differs between the workers, and triples with each step.
 GROWS = """

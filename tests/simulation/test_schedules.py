@@ -51,12 +51,14 @@ def test_what_is_claimed_holds_under_any_schedule(first: int) -> None:
         run(WORLDS[seed % len(WORLDS)], seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [0, pytest.param(BLOCK, marks=pytest.mark.long)])
 def test_it_also_holds_where_each_worker_steps_its_own_parameters(first: int) -> None:
     for seed in range(first, first + BLOCK):
         run(GROUPS, seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [0, *(pytest.param(n * 2 * BLOCK, marks=pytest.mark.long) for n in range(1, 5))])
 def test_each_step_applies_the_right_gradients_of_its_batches_under_any_schedule(first: int) -> None:
     met = sum((run(BATCHES, seed).met for seed in range(first, first + 2 * BLOCK)), Counter[str]())
@@ -110,6 +112,7 @@ def test_schedules_reach_what_the_claims_are_about() -> None:
     raise AssertionError({what: met[what] for what in REACHED})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

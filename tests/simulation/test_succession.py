@@ -161,6 +161,7 @@ MUTANTS = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("claim", CLAIMS)
 def test_claim(claim: Callable[[Kind], None]) -> None:
     claim(Succession)

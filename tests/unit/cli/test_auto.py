@@ -12,7 +12,7 @@ from paceline.cli.run import run_script
 from paceline.config import Job
 from paceline.engine.process.program import Script
 from paceline.events import Record, Summary
-from tests.unit.cli.played import Played
+from tests.support.played import Played
 
 Says = Callable[[], str]
 
@@ -49,6 +49,7 @@ def two_cores(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     Path("train.py").write_text("")
 
 
+@pytest.mark.slow
 def test_number_of_workers_is_measured_once_for_a_script_and_its_arguments(capsys: pytest.CaptureFixture[str]) -> None:
     machine = Machine({1: 10, 2: 19})
     assert machine.run(workers="auto").workers == 2
@@ -84,6 +85,7 @@ def test_other_options_stay_as_the_user_has_set_them() -> None:
     assert (job.workers, str(job.pace), job.servers, job.clip) == (2, "bounded:4", 1, 2.0)
 
 
+@pytest.mark.slow
 def test_number_of_workers_may_then_change_during_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """Up to the measured one, or to the number of cores if nothing could be measured."""
     machine = Machine({1: 10, 2: 19})
@@ -120,6 +122,7 @@ def test_dry_run_measures_nothing_and_other_commands_know_no_auto(capsys: pytest
     assert answer(["compare", "--workers", "auto", "train.py"]) == 2
 
 
+@pytest.mark.slow
 def test_with_batches_per_step_neither_threads_nor_the_pace_are_chosen() -> None:
     engine = Machine({1: 10, 2: 10})
     assert engine.run(workers="auto").workers == 1

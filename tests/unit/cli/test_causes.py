@@ -7,7 +7,7 @@ import pytest
 
 from paceline.cli.causes import why_slower, why_waited
 from paceline.config import Job
-from tests.unit.cli.played import summary
+from tests.support.played import summary
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from paceline.config import Job
 from paceline.engine.process.program import Script
 from paceline.errors import ConfigError, Diverged, Interrupted, PacelineError, ScriptError, UsageError
 from paceline.events import Record, Summary
-from tests.unit.cli.played import Played
+from tests.support.played import Played
 
 
 @pytest.fixture(autouse=True)
@@ -61,6 +61,7 @@ def test_comparison_has_a_row_for_each_pace_and_a_picture(capsys: pytest.Capture
     assert Path(plot).parent == Path("runs")
 
 
+@pytest.mark.slow
 def test_existing_runs_give_the_same_comparison(capsys: pytest.CaptureFixture[str]) -> None:
     run_compare(["train.py"], {"pace": "sync,async", "json": True}, OneByOne())
     trained = json.loads(capsys.readouterr().out)
@@ -70,6 +71,7 @@ def test_existing_runs_give_the_same_comparison(capsys: pytest.CaptureFixture[st
     assert read == {key: trained[key] for key in read} | {"plot": read["plot"]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", [Interrupted("stopped by Ctrl-C"), ScriptError("worker 0 raised ValueError: bad")])
 def test_runs_that_are_done_are_shown_when_a_later_one_is_stopped(
     failure: PacelineError, capsys: pytest.CaptureFixture[str]

@@ -15,7 +15,7 @@ from paceline.events import Epoch, Notice, Output, Started, Summary, Wrapped
 from paceline.protocol import messages
 from paceline.protocol.coordinator import Coordinator
 from paceline.protocol.effects import MessageCame, Tell
-from tests.unit.cli.played import metric, summary
+from tests.support.played import metric, summary
 
 JOB = Job("train", epochs=1)
 

@@ -19,7 +19,7 @@ from paceline.engine.process.program import Script
 from paceline.errors import HostError, UsageError
 from paceline.events import Record, Summary
 from paceline.memory.machine_limits import usable_cores
-from tests.unit.cli.played import Played
+from tests.support.played import Played
 
 
 @pytest.fixture(autouse=True)
@@ -98,6 +98,7 @@ def test_text_is_the_default_and_is_compared_with_one_process(capsys: pytest.Cap
     assert lines[-1].endswith("paceline demo linear")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("speed", "fewest", "most"),
     [(20, 25 * 2 * 16, 25 * 2 * 16), (400, 400 * 20, 400 * 30), (40_000, 25_600, 25_600)],
@@ -111,6 +112,7 @@ def test_the_text_is_as_long_as_there_is_time_for(speed: int, fewest: int, most:
     assert fewest <= int(samples) <= most
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flags", "args"), [({"steps": "9"}, ()), ({}, ("--epochs", "2"))])
 def test_a_length_that_was_asked_for_stays(flags: dict[str, str], args: tuple[str, ...]) -> None:
     engine = Played()

@@ -10,7 +10,7 @@ from paceline.cli.console import Console
 from paceline.cli.demo_kill import DemoKiller
 from paceline.config import Job
 from paceline.events import Notice, Process, Started
-from tests.unit.cli.played import metric
+from tests.support.played import metric
 
 
 def killer(samples: int) -> DemoKiller:

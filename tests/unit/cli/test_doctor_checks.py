@@ -65,6 +65,7 @@ def test_gpus_are_listed_with_the_way_of_gradients(asked: str, told: str, monkey
     assert _accelerators() == (f"GPU 0, GPU 1; --pace sync averages gradients {told}", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("insecure", [False, True], ids=["tls", "plain"])
 def test_two_sides_measure_the_link_between_them(insecure: bool, capsys: pytest.CaptureFixture[str]) -> None:
     told = io.StringIO()

@@ -16,8 +16,8 @@ from paceline.engine.process.program import Script
 from paceline.errors import UsageError
 from paceline.events import Record
 from paceline.run.session import Run
-from tests.driver import run_job
-from tests.unit.cli.played import metric
+from tests.support.jobs.driver import run_job
+from tests.support.played import metric
 
 RATES = [rate_at(step, 150) for step in range(150)]
 

@@ -18,7 +18,7 @@ from paceline.config import Job
 from paceline.errors import ConfigError, PacelineError, ScriptError
 from paceline.network.job_key import VARIABLE
 from paceline.network.listener import Listener
-from tests.unit.cli.played import Played
+from tests.support.played import Played
 
 NO_MEMORY = ScriptError("worker 0 failed: OutOfMemoryError: CUDA out of memory. Tried to allocate 20.00 GiB")
 GB = 10**9

@@ -5,7 +5,7 @@ import pytest
 from paceline.cli.progress import WARM_UP_STEPS, RunProgress
 from paceline.config import Job
 from paceline.events import Epoch, Metric
-from tests.unit.cli.played import metric
+from tests.support.played import metric
 
 
 def fed(progress: RunProgress, first: int, last: int) -> None:

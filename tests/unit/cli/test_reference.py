@@ -1,7 +1,6 @@
 """docs/cli.md has a row for each command, option, exit code and key. A failure shows the rows to add or to delete."""
 
 import re
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -10,8 +9,9 @@ from paceline import errors, events
 from paceline.cli.command_line import ALIASES
 from paceline.cli.commands import COMMANDS
 from paceline.cli.options import JOB_OPTIONS, descriptions, flag_and_value, variable
+from tests.support.paths import ROOT
 
-PAGE = (Path(__file__).parents[3] / "docs" / "cli.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "cli.md").read_text(encoding="utf-8")
 ROWS = [tuple(line.strip("| ").split(" | ")) for line in PAGE.splitlines() if line.startswith("| `")]
 
 

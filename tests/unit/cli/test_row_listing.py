@@ -18,8 +18,8 @@ from paceline.embeddings.row_store import RowStore
 from paceline.embeddings.table_spec import owners
 from paceline.engine.checkpoint.checkpoints import Checkpoints
 from paceline.engine.checkpoint.safetensors import Tensor
-from tests.unit.cli.played import Played
-from tests.unit.embeddings.test_serving import IDS, Clicks, trained
+from tests.support.embeddings.click_model import IDS, Clicks, trained
+from tests.support.played import Played
 
 
 @pytest.fixture
@@ -79,6 +79,7 @@ def test_list_has_the_figures_of_the_tables(run: Path, capsys: pytest.CaptureFix
     assert cells[:3] + cells[-4:] == ["users", str(rows), "3", str(occurrences), "0", "to", "5"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 3])
 def test_exports_answer_as_the_trained_model(run: Path, servers: int) -> None:
     model = saved(run, servers)
@@ -101,6 +102,7 @@ def test_errors_say_what_to_do(run: Path, capsys: pytest.CaptureFixture[str]) ->
     assert "fix:   paceline rows clicks users\n" in error("clicks", "user")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("without", ["rows-1-1", "films.rare"])
 def test_incomplete_checkpoint_is_not_exported(run: Path, without: str, capsys: pytest.CaptureFixture[str]) -> None:
     saved(run, without=without)

@@ -9,7 +9,7 @@ import pytest
 from paceline.cli.resume import resume_run
 from paceline.cli.run import run_script
 from paceline.errors import Diverged, HostError, Interrupted, PacelineError, ScriptError, UsageError
-from tests.unit.cli.played import Played
+from tests.support.played import Played
 
 PROMISED = (
     *("run", "status", "pace", "workers", "servers", "steps", "samples", "seconds"),
@@ -127,6 +127,7 @@ def refused_by_the_script() -> ScriptError:
     return error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("failure", "args", "fix"),
     [
@@ -155,6 +156,7 @@ def test_a_failing_script_is_told_of_its_command_line_where_that_is_the_cause(
     assert ("fix:" in err) == bool(fix)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "noted"),
     [(("--pace", "async"), ""), (("--lr", "1", "--pce", "async"), "--pce"), (("--epochs", "3"), "")],
@@ -169,6 +171,7 @@ def test_a_run_says_at_once_that_an_option_looks_misspelt(
     assert notes == ([note] if noted else [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "says"),
     [

@@ -9,7 +9,7 @@ from paceline.cli.run import run_script
 from paceline.cli.runs import show_list, show_run
 from paceline.engine.checkpoint.checkpoints import Checkpoints
 from paceline.errors import ScriptError, UsageError
-from tests.unit.cli.played import Played
+from tests.support.played import Played
 
 
 @pytest.fixture
@@ -22,6 +22,7 @@ def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "runs"
 
 
+@pytest.mark.slow
 def test_list_is_a_table_with_whole_names_however_narrow_the_screen(
     runs: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

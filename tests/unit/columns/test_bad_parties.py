@@ -17,7 +17,7 @@ from paceline.columns.row_keys import Keys
 from paceline.errors import ConfigError
 from paceline.memory.tensor_line import TensorNote
 from paceline.network import tensor_commands
-from tests.fuzz import damaged
+from tests.fuzz.decoders import damaged
 
 KEYS = Keys.of([[4, 7]])
 WEIGHT = "net.weight"

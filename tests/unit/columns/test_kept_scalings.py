@@ -25,7 +25,7 @@ from paceline.engine.process import table_scalings
 from paceline.errors import ConfigError, UsageError
 from paceline.run import weight_files
 from paceline.run.session import Run
-from tests.driver import run_job
+from tests.support.jobs.driver import run_job
 
 TRAINED = Table(pd.DataFrame({"day": [1, 2, 3], "temp": [10.0, 20, 30], "sky": ["sun", "rain", "sun"]}))
 LATER = Table(pd.DataFrame({"day": [1, 2, 3, 4], "temp": [10.0, 20, 30, 90], "sky": ["sun", "rain", "sun", "snow"]}))

@@ -17,7 +17,7 @@ from paceline.data.loader import deal as dealing_of
 from paceline.data.part import Part
 from paceline.data.trained import TrainedBatches
 from paceline.protocol.deals import ALL, Deal, Dealt
-from tests.unit.data.test_loader import Passes, numbers
+from tests.support.loader_passes import Passes, numbers
 
 ASSIGNMENTS = ["round_robin", "hash", "random", "block"]
 SAMPLES = st.integers(0, 60)
@@ -83,6 +83,7 @@ def part_of(make: Any, samples: int, assign: str, deal: Deal, trained: tuple[Tra
     return batches
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @settings(max_examples=25, deadline=None)
 @pytest.mark.parametrize("assign", ASSIGNMENTS)
@@ -109,6 +110,7 @@ def test_whoever_is_lost_each_sample_counts_once(
     assert sorted(counted) == list(range(samples))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("assign", ASSIGNMENTS)
 @pytest.mark.parametrize("kind", LOADERS)
 def test_the_rest_is_shared_by_all_who_are_left(kind: str, assign: str) -> None:
@@ -120,6 +122,7 @@ def test_the_rest_is_shared_by_all_who_are_left(kind: str, assign: str) -> None:
     assert min(sizes) > 80
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("assign", ASSIGNMENTS)
 @pytest.mark.parametrize("kind", LOADERS)
 def test_a_run_that_goes_on_within_a_second_deal_trains_on_what_was_left(kind: str, assign: str) -> None:

@@ -30,60 +30,19 @@ from torch.utils.data import (
 )
 
 from paceline.config import ASSIGNMENTS, Job
-from paceline.data import loader_pass
 from paceline.data.count import count_samples
 from paceline.data.loader import share
 from paceline.data.part import Part
-from paceline.data.read_ahead import ReadAhead
 from paceline.data.trained import TrainedBatches
 from paceline.errors import ConfigError
+from tests.support.loader_passes import Passes, numbers
 
 Batches = list[list[int]]
-
-
-class Passes(loader_pass.LoaderCalls):
-    """Records what a pass reports, and says whether training is over."""
-
-    def __init__(self, *, training: bool = True, over_after: int | None = None) -> None:
-        self.told: list[tuple[Any, ...]] = []
-        self.ahead = ReadAhead()
-        self._training, self._over_after = training, over_after
-
-    def begin_loop(self, loader: int, length: int | None) -> bool:
-        self.told.append(("begin", loader, length))
-        return self._training
-
-    def epoch(self, loader: int) -> int:
-        return sum(one[0] in ("end", "leave") and one[1] == loader for one in self.told)
-
-    def drawn(self, loader: int, samples: int) -> None:
-        self.told.append(("drawn", samples))
-
-    @property
-    def over(self) -> bool:
-        return self._over_after is not None and len(self.samples) >= self._over_after
-
-    def skip(self, loader: int) -> int:
-        return 0
-
-    def end_loop(self, loader: int) -> None:
-        self.told.append(("end", loader))
-
-    def leave(self, loader: int) -> None:
-        self.told.append(("leave", loader))
-
-    @property
-    def samples(self) -> list[int]:
-        return [entry[1] for entry in self.told if entry[0] == "drawn"]
 
 
 def wrap(source: Any, rank: int = 0, workers: int = 1, *, passes: Passes | None = None, **options: Any) -> Any:
     part = Part(rank, workers, options.pop("assign", "round_robin"), options.pop("seed", 0))
     return share(source, options.pop("index", 0), part, passes or Passes(), options.pop("count", None))
-
-
-def numbers(batch: Any) -> list[int]:
-    return [int(number) for number in (batch if isinstance(batch, torch.Tensor) else batch[0])]
 
 
 def one_pass(loader: Iterable[Any]) -> Batches:
@@ -123,6 +82,7 @@ WORKERS = st.integers(1, 5)
 SEEDS = st.integers(0, 2**63 - 1)
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(SIZES, BATCH, WORKERS, st.booleans(), SEEDS)
 def test_round_robin_deals_the_very_batches_one_worker_would_see_up_to_the_last_round(
@@ -145,6 +105,7 @@ def test_round_robin_deals_the_very_batches_one_worker_would_see_up_to_the_last_
             assert {len(batches) for batches in by_rank} == {whole // workers + 1}
 
 
+@pytest.mark.slow
 @settings(max_examples=75)
 @given(st.sampled_from(ASSIGNMENTS), SIZES, BATCH, WORKERS, st.booleans(), st.booleans(), SEEDS)
 def test_an_epoch_is_every_sample_once(
@@ -527,6 +488,7 @@ def test_an_endless_sampler_is_asked_for_what_is_needed(kind: str) -> None:
     assert in_turn([steps(rank, 3) for rank in range(3)]) == steps(0, 1)
 
 
+@pytest.mark.slow
 def test_an_endless_batch_sampler_without_a_length_is_no_trouble() -> None:
     loaders = [wrap(DataLoader(range(9), batch_sampler=ForEver(InPairs(9))), rank, 2) for rank in (0, 1)]
     by_rank = [[numbers(batch) for batch in itertools.islice(loader, 500)] for loader in loaders]

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 from paceline.data.fingerprint import fingerprint_of_batch
 from paceline.engine.advice.script_checks import ScriptChecks
 from paceline.protocol.messages import Reads
-from tests.driver import local_seat, run_job
+from tests.support.jobs.driver import local_seat, run_job
 
 
 class Shuffled(IterableDataset[Any]):

@@ -12,7 +12,7 @@ from paceline.embeddings import admission
 from paceline.embeddings.row_store import RowStore
 from paceline.embeddings.table_spec import MAX_DISTINCT_IDS
 from paceline.errors import ConfigError
-from tests.unit.embeddings.stores import SPEC, contents, restored, train
+from tests.support.embeddings.stores import SPEC, contents, restored, train
 
 SMALL = replace(SPEC, admit=3, distinct_ids=1000)
 

@@ -16,7 +16,7 @@ from paceline.embeddings.row_store import RowStore
 from paceline.embeddings.table_spec import parse_expiry
 from paceline.embeddings.window_steps import save_rows_with
 from paceline.errors import ConfigError
-from tests.unit.embeddings.stores import POOL, batch, restored, saved
+from tests.support.embeddings.stores import POOL, batch, restored, saved
 
 
 def train(table: nn.Module, optimizer: optim.Optimizer, numbers: range) -> None:
@@ -77,6 +77,7 @@ def test_a_gradient_that_is_zeroed_through_data_keeps_no_rows() -> None:
     assert table.window.gradient().ids.tolist() == [7]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [optim.Adagrad, optim.NAdam, paceline.RowAdagrad])
 @pytest.mark.parametrize("steps", [0, 6])
 def test_a_state_dict_keeps_counts_last_use_and_admission(kind: Any, steps: int) -> None:

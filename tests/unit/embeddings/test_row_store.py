@@ -26,7 +26,7 @@ from paceline.embeddings.row_store import (
 )
 from paceline.embeddings.table_spec import mixed, owners
 from paceline.errors import ConfigError
-from tests.unit.embeddings.stores import (
+from tests.support.embeddings.stores import (
     ADAGRAD,
     POOL,
     SPARSE_ADAM,
@@ -131,6 +131,7 @@ def test_ids_with_the_same_hash_bits_have_their_own_rows(is_compiled: bool, monk
     assert len(store) == 2 * len(same)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(1, 3), (2, 1), (3, 2)])
 def test_training_resumes_with_another_number_of_stores(before: int, after: int) -> None:
     spec = replace(SPEC, admit=3, expire_steps=4)

@@ -20,7 +20,7 @@ from paceline.embeddings.row_records import counters_of
 from paceline.embeddings.row_store import RowStore, describe_head
 from paceline.embeddings.table_spec import TableSpec
 from paceline.errors import ConfigError, HostError
-from tests.unit.embeddings.stores import ADAGRAD, POOL, SPARSE_ADAM, SPEC, batch, contents, gradient_of, saved, train
+from tests.support.embeddings.stores import ADAGRAD, POOL, SPARSE_ADAM, SPEC, batch, contents, gradient_of, saved, train
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 Work = Callable[[RowStore], None]
@@ -104,6 +104,7 @@ def steps(numbers: list[int], optimizer: Any = SPARSE_ADAM, size: int = 700) -> 
     return work
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("spec", "prepare", "work"),
@@ -121,6 +122,7 @@ def test_a_killed_step_is_applied_exactly_once(tmp_path: Path, spec: TableSpec, 
     assert all(results)
 
 
+@pytest.mark.slow
 def test_a_killed_restore_can_be_repeated(tmp_path: Path) -> None:
     steps([1, 2, 3, 4])(old := RowStore(SPEC, None))
     head, records = saved(old.snapshot())
@@ -152,6 +154,7 @@ def files_up_to(size_bytes: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reopens", [False, True])
 def test_a_step_on_a_full_disk_changes_nothing_and_works_later(tmp_path: Path, reopens: bool) -> None:
     spec = replace(SPEC, admit=2)

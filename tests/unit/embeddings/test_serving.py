@@ -19,38 +19,11 @@ import torch
 from safetensors import numpy as with_numpy
 from safetensors import safe_open
 from safetensors import torch as with_torch
-from torch import Tensor, nn
 
 import paceline
 from paceline.embeddings.export_index import search_index
 from paceline.errors import ConfigError, HostError
-
-IDS = torch.cat([torch.tensor([0, -1, -(2**63), 2**63 - 1]), torch.arange(1, 200) * 0x1234_5678_9ABC_DE])
-TRAINED = IDS[:151]  # the others never occur
-
-
-class Clicks(nn.Module):
-    def __init__(self, width: int = 3) -> None:
-        super().__init__()
-        self.users = paceline.Embedding(width, padding_idx=-1)
-        self.films = paceline.EmbeddingBag(2, mode="max", admit=3, dtype=torch.float16)
-        self.same_users = self.users
-        self.top = nn.Sequential(nn.BatchNorm1d(width + 2), nn.Linear(width + 2, 1))
-        self.register_buffer("unsaved", torch.zeros(1), persistent=False)
-
-    def forward(self, ids: Tensor) -> Tensor:
-        scores: Tensor = self.top(torch.cat([self.same_users(ids), self.films(ids[:, None]).float()], 1))
-        return scores
-
-
-def trained(module: Any, steps: int = 6) -> Any:
-    optimizer, generator = torch.optim.SGD(module.parameters(), lr=0.1, momentum=0.5), torch.Generator().manual_seed(0)
-    for _ in range(steps):
-        ids = TRAINED[torch.randint(len(TRAINED), (60,), generator=generator)]
-        optimizer.zero_grad()
-        (module(ids.view(-1, 2) if isinstance(module, paceline.EmbeddingBag) else ids) - 1).square().mean().backward()
-        optimizer.step()
-    return module.eval()
+from tests.support.embeddings.click_model import IDS, Clicks, trained
 
 
 @pytest.fixture
@@ -159,6 +132,7 @@ def test_new_export_leaves_an_opened_table_alone(path: Path) -> None:
     assert torch.equal(served(IDS), table(IDS))
 
 
+@pytest.mark.slow
 def test_rows_are_neither_collected_in_memory_nor_loaded(path: Path) -> None:
     table, ids = paceline.Embedding(32), torch.arange(400_000) << 40  # 64 MB of records
     optimizer = torch.optim.SGD(table.parameters(), lr=1.0)

@@ -1,1 +1,1 @@
-from tests.unit.engine.conftest import _small_or_large as _small_or_large  # for each test here
+from tests.support.jobs.gradient_sizes import small_or_large as small_or_large  # for each test here

@@ -25,14 +25,14 @@ from paceline.params.table import tabulate
 from paceline.protocol.hosts import mirrors, reducer_shares, remote_messages
 from paceline.protocol.hosts.calls import Calls, Notes, Parameter, Pushed, SharedOptimizer
 from paceline.protocol.hosts.link_session import InvalidMessage, Peer
-from tests import fuzz_said
-from tests.driver import run_job
+from tests.fuzz import worker_messages
+from tests.support.jobs.driver import run_job
 
 # --- reducers ---
 
 
 def said(sender: int, message: reducer_shares.ReducerMessage, payload: bytes = b"") -> bytes:
-    return msgspec.msgpack.encode([fuzz_said.Saying(sender, payload, msgspec.msgpack.encode(message))])
+    return msgspec.msgpack.encode([worker_messages.Saying(sender, payload, msgspec.msgpack.encode(message))])
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_an_invalid_message_to_an_reducer_ends_the_link(
     message: reducer_shares.ReducerMessage, payload: bytes, why: str
 ) -> None:
     with pytest.raises(InvalidMessage, match=why):
-        fuzz_said.HeardByReducers()(said(1, message, payload))
+        worker_messages.HeardByReducers()(said(1, message, payload))
 
 
 @pytest.mark.parametrize("peer", [Peer(7, ROLE), Peer(1, "worker")])
@@ -249,6 +249,7 @@ ABSURD: dict[str, Callable[[Calls], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ABSURD)
 def test_a_proxy_refuses_what_cannot_be_in_words(why: str) -> None:
     """The proxy says which part of the worker's request is invalid."""
@@ -266,6 +267,7 @@ def test_a_proxy_refuses_what_cannot_be_in_words(why: str) -> None:
     assert why in said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("finite", [False, True])
 @pytest.mark.parametrize(
     ("numbers", "values", "told", "why"),

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from paceline.errors import ConfigError
-from tests.unit.layouts.test_choice import WIDTH, batches
-from tests.unit.layouts.test_spread import _one_thread, differs, over, square, steps
+from tests.support.layouts.models import _one_thread, differs, over, square, steps
+from tests.support.layouts.wide_batches import WIDTH, batches
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 __all__ = ["_one_thread"]

@@ -16,16 +16,11 @@ from torch.utils.checkpoint import checkpoint
 
 from paceline.errors import ConfigError
 from paceline.layouts.forked_copy import CopyFailed, aside
-from tests.unit.layouts.test_spread import _one_thread, differs, over, square, steps
+from tests.support.layouts.models import _one_thread, differs, over, square, steps
+from tests.support.layouts.wide_batches import WIDTH, batches
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 __all__ = ["_one_thread"]
-WIDTH = 6
-
-
-def batches(*shape: int, count: int = 3) -> list[Tensor]:
-    generator = torch.Generator().manual_seed(1)
-    return [torch.randn(*shape, generator=generator, dtype=torch.float64) for _ in range(count)]
 
 
 def around(*layers: nn.Module) -> nn.Sequential:

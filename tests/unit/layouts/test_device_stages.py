@@ -20,16 +20,17 @@ from paceline.layouts.device_stages import devices_for
 from paceline.layouts.rehearsal import Rehearsal
 from paceline.layouts.spread import forget
 from paceline.paces import Local, Pace, Sync
-from tests.driver import run_job
-from tests.gpu.test_layouts_on_gpus import differs, on_devices, train_text
-from tests.imitated_device import DEVICE, Gloo
-from tests.unit.layouts.test_spread import Text, _one_thread, accumulate, steps
+from tests.support.jobs.device_layouts import differs, on_devices, train_text
+from tests.support.jobs.driver import run_job
+from tests.support.jobs.imitated_device import DEVICE, Gloo
+from tests.support.layouts.models import Text, _one_thread, accumulate, steps
 
 __all__ = ["_one_thread"]
 CPUS = "cpu", "cpu"
 TWO = f"{DEVICE}:0", f"{DEVICE}:1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("devices", [CPUS, ("cpu",) * 3, TWO], ids=str)
 def test_a_transformer_trains_as_on_one_device(devices: Sequence[str]) -> None:
     torch.manual_seed(0)
@@ -187,8 +188,9 @@ def train(device: str) -> Any:
     return body
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pace", "workers"), [(Sync(), 1), (Sync(), 2), (Local(2), 2)], ids=str)
-@pytest.mark.local_workers  # remote ones get no devices for stages from tests/driver.py
+@pytest.mark.local_workers  # remote ones get no devices for stages from tests/support/jobs/driver.py
 def test_a_run_comes_to_what_the_cpu_comes_to(pace: Pace, workers: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PACELINE_GROUPS", "gloo")  # at sync, the gradients of a single worker stay on the devices
     monkeypatch.setattr(torch.distributed, "ProcessGroupGloo", Gloo)

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from paceline.layouts.layout_memory import Need, divide, on_machines, total_bytes
 from paceline.layouts.rehearsal import BackwardBegins, Rehearsal
-from tests.unit.layouts.test_spread import Text, text_loss, texts
+from tests.support.layouts.models import Text, text_loss, texts
 
 
 def test_each_parameter_belongs_to_one_process_and_each_stage_has_gradients_for_what_it_uses() -> None:

@@ -7,7 +7,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,6 +16,7 @@ from hypothesis import strategies as st
 from paceline.memory import segment
 from paceline.memory.board import AWAITS_ITS_WORKER, COLLECTIVES, MAX_LOADERS, Aborted, Board
 from paceline.protocol.rounds import AWAY, Waiting, WaitOver, close_round, is_out
+from tests.support.paths import ROOT
 
 PATIENCE_S = 30.0  # never taken: how long a test that hangs does so
 
@@ -258,7 +258,7 @@ board.ring(1)
 def test_processes_wake_each_other() -> None:
     fd = Board.create(2, 0)
     board = Board(segment.attach(fd))
-    root = str(Path(__file__).parents[3])
+    root = str(ROOT)
     other = subprocess.Popen([sys.executable, "-c", ANSWER, str(fd)], pass_fds=(fd,), cwd=root)
     os.close(fd)
     board.gone[0] = 1

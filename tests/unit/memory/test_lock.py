@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import mmap
 import os
 import signal
 import struct
@@ -10,17 +9,14 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from paceline.memory import segment
 from paceline.memory.journal import WORDS, Journal
 from paceline.memory.lock import Lock
-
-TIMES = 2000
-ROOT = Path(__file__).resolve().parents[3]
-_COUNT = struct.Struct("q")
+from tests.support.locked_counter import _COUNT, TIMES, count_up
+from tests.support.paths import ROOT
 
 
 @pytest.fixture
@@ -28,15 +24,6 @@ def fd() -> Iterator[int]:
     made = segment.create("test", 8 * (WORDS + 64))
     yield made
     os.close(made)
-
-
-def count_up(memory: mmap.mmap, lock: Lock) -> None:
-    """Read, and write one more: updates are lost where two do it at once."""
-    for _ in range(TIMES):
-        with lock:
-            (value,) = _COUNT.unpack_from(memory, 0)
-            os.sched_yield()
-            _COUNT.pack_into(memory, 0, value + 1)
 
 
 def test_threads_with_a_lock_each_exclude_one_another(fd: int) -> None:
@@ -53,7 +40,7 @@ CHILD = """
 import os, signal, sys
 from paceline.memory import segment
 from paceline.memory.lock import Lock
-from tests.unit.memory.test_lock import count_up
+from tests.support.locked_counter import count_up
 
 fd, answers, what = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
 lock = Lock(fd)

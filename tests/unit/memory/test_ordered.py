@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from paceline.errors import HostError
 from paceline.memory import ordered
 from paceline.paces import Async, Pace, Sync
-from tests.driver import run_job
+from tests.support.jobs.driver import run_job
 
 COMPILED = Path(ordered.__file__).with_name("libcompiled.so")
 needs_compiler = pytest.mark.skipif(not COMPILED.exists(), reason="paceline was installed without a C compiler")
@@ -49,6 +49,7 @@ def train(run: object) -> list[torch.Tensor]:
     return [parameter.detach().clone() for parameter in model.parameters()]
 
 
+@pytest.mark.slow
 @needs_compiler
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize(("pace", "workers"), [(Sync(), 3), (Async(), 1)], ids=str)

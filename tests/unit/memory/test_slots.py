@@ -18,39 +18,12 @@ from paceline.memory import segment
 from paceline.memory.slots import ExchangeMemory, Spec, size_bytes
 from paceline.memory.worker_slot import Slot
 from paceline.params.optimizers import StateItem
-from paceline.params.table import DTYPES, ParameterEntry, TensorTable
+from paceline.params.table import DTYPES
 from paceline.protocol.log import STEP
 from paceline.protocol.partition import Piece, padded
+from tests.support.slot_specs import make_spec, make_table
 
 FLOATS = ("float32", "float64", "bfloat16", "float16", "complex64", "complex128")
-
-
-def make_table(parameters: list[tuple[tuple[int, ...], str]], *, with_rows: bool = False) -> TensorTable:
-    """``with_rows``: gradients of all that is two-dimensional come as sparse rows."""
-    entries: list[ParameterEntry] = []
-    sizes: dict[str, int] = {}
-    for number, (shape, dtype) in enumerate(parameters):
-        size = torch.Size(shape).numel()
-        stride = tuple(torch.empty(shape, device="meta").stride())
-        entry = ParameterEntry(
-            f"p{number}", shape, stride, dtype, 0, 0, size, shape[1] if with_rows and size and len(shape) == 2 else 0
-        )
-        entries.append(msgspec.structs.replace(entry, offset=sizes.get(entry.vector, 0)))
-        sizes[entry.vector] = entries[-1].offset + padded(size)
-    return TensorTable(tuple(entries), sizes)
-
-
-def make_spec(
-    table: TensorTable,
-    items: list[StateItem],
-    workers: int,
-    servers: int,
-    settings_bytes: int,
-    parts: int = 0,
-    *,
-    whole: bool = False,
-) -> Spec:
-    return Spec(table, "torch.optim.sgd:SGD", whole, b"", settings_bytes, tuple(items), workers, servers, parts)
 
 
 @st.composite
@@ -141,6 +114,7 @@ def test_no_region_overlaps_another(spec: Spec) -> None:
         assert bool((region == number % 251 + 1).all()), f"{name} was overwritten in {spec}"
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(specs())
 def test_everything_lies_within_the_size_that_was_asked_for_and_is_aligned(spec: Spec) -> None:

@@ -11,7 +11,7 @@ from paceline.network.mail import Letters, Mail
 from paceline.network.tensor_bytes import as_bytes
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.calls import calling
-from tests.hosts.ends import WAIT_S, Pair
+from tests.support.hosts.ends import WAIT_S, Pair
 
 
 @pytest.mark.parametrize("most", [0, 20, 128 * 1024])

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import copy
 import math
 import random
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -15,114 +13,25 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import optim
 
-from paceline.params import optimizers, trial_steps
+from paceline.params import optimizers
 from paceline.params.chunk import Target
 from paceline.params.shard import Shard
 from paceline.params.state import State, StatePlan
-from paceline.params.table import DTYPES, ParameterEntry, TensorTable, tabulate
-from paceline.protocol.partition import Piece, deal, grid
-
-Vectors = dict[str, torch.Tensor]
-
-OPTIMIZERS: dict[str, Callable[[Any], optim.Optimizer]] = {
-    "sgd": lambda p: optim.SGD(p, lr=0.1, weight_decay=0.01),
-    "momentum": lambda p: optim.SGD(p, lr=0.1, momentum=0.9, dampening=0.1),
-    "fused momentum": lambda p: optim.SGD(p, lr=0.1, momentum=0.9, nesterov=True, fused=True),
-    "unfused momentum": lambda p: optim.SGD(p, lr=0.1, momentum=0.9, nesterov=True),
-    "adamw": lambda p: optim.AdamW(p, lr=0.01, amsgrad=True),
-    "fused adamw": lambda p: optim.AdamW(p, lr=0.01, fused=True),
-    "foreach adam": lambda p: optim.Adam(p, lr=0.01, foreach=True),
-    "rmsprop": lambda p: optim.RMSprop(p, lr=0.01, momentum=0.5, centered=True),
-    "adagrad": lambda p: optim.Adagrad(p, lr=0.1, initial_accumulator_value=0.1),
-    "adadelta": lambda p: optim.Adadelta(p),
-    "adamax": lambda p: optim.Adamax(p),
-    "nadam": lambda p: optim.NAdam(p),
-    "radam": lambda p: optim.RAdam(p),
-    "asgd": lambda p: optim.ASGD(p, t0=1),
-    "rprop": lambda p: optim.Rprop(p),
-    "adafactor": lambda p: optim.Adafactor(p),
-}
-SHAPES: list[tuple[int, ...]] = [(70, 3), (5,), (), (0,), (130,), (64,)]
-NO_EMPTY = [(70, 3), (5,), (), (1,), (130,), (64,)]  # torch's Adafactor divides by the number of values
-
-
-def start(name: str, dtype: torch.dtype = torch.float64, seed: int = 0) -> list[torch.Tensor]:
-    return tensors(dtype, seed, NO_EMPTY if name == "adafactor" else SHAPES)
-
-
-class Job:
-    """Parameters and state in plain memory, stepped by shards; ``optimizer`` is the user's, for the oracle too."""
-
-    def __init__(
-        self,
-        make: Callable[[Any], optim.Optimizer],
-        tensors: Sequence[torch.Tensor],
-        *,
-        cut_into: int = 1,
-        block: int = 64,
-        chunk_bytes: int = 1500,
-    ) -> None:
-        self.parameters = [torch.nn.Parameter(tensor.clone()) for tensor in tensors]
-        self.optimizer = make(self.parameters)
-        kind = type(self.optimizer)
-        groups = self.optimizer.param_groups
-        index = {id(p): g for g, group in enumerate(groups) for p in group["params"]}
-        self.table = tabulate((f"p{i}", index[id(p)], p.detach()) for i, p in enumerate(self.parameters))
-        self.whole = not optimizers.is_elementwise(kind)
-        self.groups = optimizers.decode(optimizers.encode(optimizers.settings(self.optimizer)))
-        self.make = lambda asked: optimizers.clone(vars(self.optimizer), kind, asked)
-        items = trial_steps.describe_state(
-            self.table,
-            self.groups,
-            self.make,
-            [self.optimizer.state.get(p) or {} for p in self.parameters],
-            elementwise=not self.whole,
-        )
-        sizes = [entry.size for entry in self.table.entries]
-        self.blocks, self.chunk_bytes = grid(sizes, cut_into, most=block, whole=self.whole), chunk_bytes
-        plan = StatePlan(self.table, items, self.blocks)
-        memory = torch.zeros(max(plan.size_bytes, 1), dtype=torch.uint8)
-        self.state = State(self.table, plan, lambda dtype, at, n: memory[at : at + n * dtype.itemsize].view(dtype))
-        self.vectors = vectors_of(self.table, [p.detach() for p in self.parameters])
-        for number, parameter in enumerate(self.parameters):
-            own = self.optimizer.state.get(parameter)
-            if own:
-                self.state.fill(number, dict(own))
-
-    def shards(self, parts: int) -> list[Shard]:
-        """One a part, with the state as it is."""
-        groups = copy.deepcopy(self.groups)
-        target = Target(self.table, self.vectors, self.state, self.make, groups, whole=self.whole)
-        made = [Shard(target, share, self.chunk_bytes) for share in deal(self.blocks, parts)]
-        for shard in made:
-            shard.resume()
-        return made
-
-    def values(self) -> list[torch.Tensor]:
-        return [self.table.view(entry, self.vectors[entry.dtype]).clone() for entry in self.table.entries]
-
-
-def vectors_of(table: TensorTable, tensors: Sequence[torch.Tensor]) -> Vectors:
-    """Flat vectors, by dtype, that hold these tensors."""
-    vectors = {dtype: torch.zeros(size, dtype=DTYPES[dtype]) for dtype, size in table.sizes.items()}
-    for entry, tensor in zip(table.entries, tensors, strict=True):
-        table.view(entry, vectors[entry.dtype]).copy_(tensor)
-    return vectors
-
-
-def tensors(
-    dtype: torch.dtype = torch.float64, seed: int = 0, shapes: Sequence[tuple[int, ...]] = SHAPES
-) -> list[torch.Tensor]:
-    generator = torch.Generator().manual_seed(seed)
-    return [torch.randn(shape, generator=generator, dtype=dtype) for shape in shapes]
-
-
-@dataclass
-class Given:
-    """What a worker has pushed."""
-
-    gradient: Vectors
-    rows: dict[int, torch.Tensor] = field(default_factory=dict)
+from paceline.params.table import ParameterEntry, TensorTable
+from paceline.protocol.partition import Piece, deal
+from tests.support.params.shards import (
+    OPTIMIZERS,
+    SHAPES,
+    Given,
+    Job,
+    Vectors,
+    all_state,
+    assert_same_bits,
+    assert_same_state,
+    start,
+    tensors,
+    vectors_of,
+)
 
 
 def step_all(
@@ -131,22 +40,6 @@ def step_all(
     for shard in shards:
         shard.average([Given(gradient) for gradient in gradients], weights)
         shard.update_shard(None, mask)
-
-
-def assert_same_bits(mine: Sequence[torch.Tensor], other: Sequence[torch.Tensor]) -> None:
-    for number, (a, b) in enumerate(zip(mine, other, strict=True)):
-        assert torch.equal(a, b), f"parameter {number} differs"
-
-
-def all_state(job: Job) -> list[dict[str, Any]]:
-    return [copy.deepcopy(job.state.view(param)) for param in range(len(job.parameters))]
-
-
-def assert_same_state(mine: list[dict[str, Any]], other: list[dict[str, Any]]) -> None:
-    for a, b in zip(mine, other, strict=True):
-        assert a.keys() == b.keys()
-        for key in a:
-            assert torch.equal(torch.as_tensor(a[key]), torch.as_tensor(b[key])), key
 
 
 # --- the average ---
@@ -232,6 +125,7 @@ def test_any_partition_gives_the_same_bits(name: str, dtype: torch.dtype) -> Non
         assert_same_state(state, results[0][1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_shares_may_move_between_any_two_steps(name: str) -> None:
     """Each step is divided anew, with shards that were used before or never; all resume before anyone steps."""

@@ -18,7 +18,7 @@ from paceline.params.average import Average, average_into
 from paceline.params.compiled import Unaveraged
 from paceline.params.steps import SAVED_BYTES
 from paceline.params.undo import HEADER_WORDS, Undo, area_bytes
-from tests.unit.params.test_shard import Given, Job, all_state, assert_same_bits, assert_same_state, vectors_of
+from tests.support.params.shards import Given, Job, all_state, assert_same_bits, assert_same_state, vectors_of
 
 pytestmark = pytest.mark.skipif(not steps._matches_torch(), reason="not compiled, or torch steps to other bits here")
 BLOCK = 64

@@ -16,8 +16,8 @@ from paceline.params.state import State, StatePlan
 from paceline.params.table import tabulate
 from paceline.params.undo import Undo, area_bytes, chunks
 from paceline.protocol.partition import deal, grid
-from tests.unit.params.test_shard import Given, assert_same_state
-from tests.unit.params.test_undo import Dying, Killed, area_of
+from tests.support.params.kills import Dying, Killed, area_of
+from tests.support.params.shards import Given, assert_same_state
 
 OPTIMIZERS: dict[str, Callable[[Any], optim.Optimizer]] = {
     "sgd": lambda p: optim.SGD(p, lr=0.1),

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-import torch
 
-from paceline.params.undo import HEADER_WORDS, Undo, area_bytes
-from tests.unit.params.test_shard import (
+from paceline.params.undo import Undo, area_bytes
+from tests.support.params.kills import Dying, Killed, area_of
+from tests.support.params.shards import (
     OPTIMIZERS,
     Given,
     Job,
@@ -18,31 +18,7 @@ from tests.unit.params.test_shard import (
 )
 
 
-class Killed(Exception):
-    pass
-
-
-class Dying(Undo):
-    """An undo area whose process dies at its n-th word of progress: before it is stored, or right after."""
-
-    def __init__(self, words: memoryview, area: torch.Tensor, left: int) -> None:
-        super().__init__(words, area)
-        self._left = left
-
-    def advance(self, progress: int) -> None:
-        self._left -= 1
-        if self._left == 0:
-            raise Killed
-        super().advance(progress)
-        self._left -= 1
-        if self._left == 0:
-            raise Killed
-
-
-def area_of(size: int) -> tuple[memoryview, torch.Tensor]:
-    return memoryview(bytearray(8 * HEADER_WORDS)).cast("Q"), torch.zeros(size, dtype=torch.uint8)
-
-
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("before", [0, 2])
 @pytest.mark.parametrize("name", OPTIMIZERS)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from paceline.protocol.deals import ALL, Deal, Dealt, deal_over, may_settle, more_of_pass, place_at_tail
 from paceline.protocol.rounds import AWAY, CLOSING, EMPTY, LEFT, Waiting, WaitOver, close_round, next_to_act, parked_at
-from tests.unit.protocol.test_rounds import Lists, board
+from tests.support.list_board import Lists, board
 
 
 def at_tail(gone: str = "000", *, empty: bool = False, deal: int = 0) -> Lists:

@@ -14,32 +14,7 @@ from hypothesis import strategies as st
 
 from paceline.protocol import frame, messages
 from paceline.protocol.frame import MAGIC, MAX_LENGTH, VERSION, Decoder, FrameError, encode
-
-# The numbers are the protocol: a message that is renumbered or whose fields move breaks older peers unseen.
-WIRE: list[tuple[Any, list[Any]]] = [
-    (messages.Wrap(1, "copy", b"s", 7, "w"), [1, 1, "copy", b"s", 7, "w", [], ""]),
-    (messages.Memory(1, 7, "copy", b"s"), [2, 1, 7, "copy", b"s", []]),
-    (messages.Steps(b"r"), [3, b"r"]),
-    (messages.Logged(4, {"a": 0.5}), [4, 4, {"a": 0.5}]),
-    (messages.LoggedBehind(4, None, 3, {"a": 0.5}), [17, 4, None, 3, {"a": 0.5}]),
-    (messages.Pass(0, 1, None), [5, 0, 1, None]),
-    (messages.Ended("r"), [6, "r"]),
-    (messages.Failed("K", "w", "y", "f", "t"), [7, "K", "w", "y", "f", "t", 0]),
-    (messages.Finished(), [8]),
-    (messages.Stop("r"), [9, "r"]),
-    (messages.Fork("worker", 1, b"s"), [10, "worker", 1, b"s"]),
-    (messages.Forked("worker", 1, 99), [11, "worker", 1, 99]),
-    (messages.Exited("worker", 1, 99, -9), [12, "worker", 1, 99, -9]),
-    (messages.ZygoteReady({"torch": "2"}), [13, {"torch": "2"}]),
-    (messages.Interrupt(2), [33, 2]),
-    (messages.LongMessage(70_000), [36, 70_000]),
-    (messages.Joined(2), [40, 2]),
-    (messages.RowServers(b"x"), [61, b"x"]),
-    (messages.Scale(4, 2), [41, 4, 2]),
-    (messages.Scaled(("t",), "K", "w", "y", "f"), [42, ["t"], "K", "w", "y", "f"]),
-    (messages.AdoptWorker(b"s"), [44, b"s"]),
-]
-EXAMPLES = [message for message, _ in WIRE]
+from tests.support.example_messages import EXAMPLES, WIRE
 
 HEADER = struct.Struct("<4sHHI")
 TEXT = st.text(max_size=20)
@@ -182,6 +157,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=125)
 @given(st.integers(-1, 15), st.lists(VALUES, max_size=6))
 def test_other_msgpack_in_a_proper_frame_is_refused_or_a_message(tag: int, fields: list[Any]) -> None:

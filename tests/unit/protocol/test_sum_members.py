@@ -8,7 +8,7 @@ import pytest
 
 from paceline.protocol.rounds import AWAY, CLOSING, LEFT, Waiting
 from paceline.protocol.sum_members import OtherSum, SumCall, members
-from tests.unit.protocol.test_rounds import Lists
+from tests.support.list_board import Lists
 
 HERE, THERE = 1, 2  # places in the script
 

@@ -13,7 +13,7 @@ from paceline.errors import UsageError
 from paceline.events import Metric, RunInfo
 from paceline.report.comparison import advice, compare, notes
 from paceline.report.run_directories import RunFiles, read_run
-from tests.unit.report.test_plots import size
+from tests.support.reports import size
 
 
 def falling(start: float, steps: int = 100) -> list[float | None]:
@@ -110,6 +110,7 @@ def test_runs_without_losses_are_not_drawn(tmp_path: Path) -> None:
     assert "call run.log(loss=loss) in the script" in advice(found)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("losses", [falling(4.0), [None] * 9, [math.nan, 2.0], [5.0], [-1.0, 0.0, -2.0]])
 def test_any_runs_can_be_drawn(tmp_path: Path, losses: list[float | None]) -> None:

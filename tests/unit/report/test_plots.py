@@ -1,7 +1,6 @@
 """Claims about the picture of a run. How it looks is for eyes."""
 
 import math
-import struct
 from pathlib import Path
 
 import msgspec
@@ -10,14 +9,7 @@ import pytest
 from paceline.events import Metric, Notice
 from paceline.report.plots import final_loss_in_words, gradient_plot, loss_plot
 from paceline.report.series import read_series
-from tests.unit.report.test_series import written
-
-
-def size(path: Path) -> tuple[int, int]:
-    header = path.read_bytes()[:24]
-    assert header.startswith(b"\x89PNG")
-    width, height = struct.unpack(">II", header[16:])
-    return width, height
+from tests.support.reports import size, written
 
 
 @pytest.mark.sampled

@@ -1,7 +1,6 @@
 """Claims about reading metrics.jsonl into a short series."""
 
 import math
-from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -12,16 +11,7 @@ from hypothesis import strategies as st
 
 from paceline.events import Metric
 from paceline.report.series import final_loss, read_series, smoothed
-
-
-def written(folder: Path, losses: Sequence[float | None]) -> Path:
-    path = folder / "metrics.jsonl"
-    lines = [
-        msgspec.json.encode(Metric(step, 1, float(step), loss, 8, 0.08, 0.015, 0.005))
-        for step, loss in enumerate(losses, start=1)
-    ]
-    path.write_bytes(b"".join(line + b"\n" for line in lines))
-    return path
+from tests.support.reports import written
 
 
 @given(

@@ -154,6 +154,7 @@ def test_a_missing_tracker_is_named_with_its_install_command(monkeypatch: pytest
     assert raised.value.fix == "pip install wandb"
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
     ("name", "left"),
@@ -165,6 +166,6 @@ def test_a_missing_tracker_is_named_with_its_install_command(monkeypatch: pytest
     ],
 )
 def test_real_trackers_write_local_files(name: str, left: str) -> None:
-    pytest.importorskip(name)
+    pytest.importorskip(name, reason=f"{name} is not installed (make long installs it)")
     assert not play(name).warnings
     assert len(glob.glob(left)) == 1

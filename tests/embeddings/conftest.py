@@ -1,3 +1,0 @@
-from tests.process.conftest import runner
-
-__all__ = ["runner"]

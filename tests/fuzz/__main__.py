@@ -1,0 +1,5 @@
+import sys
+
+from tests.fuzz.decoders import main
+
+sys.exit(main())

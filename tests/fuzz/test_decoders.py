@@ -1,0 +1,45 @@
+"""Fuzzes each decoder with thousands of corrupted frames. It must decode a frame or raise its documented error."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+import pytest
+
+from paceline.protocol.hosts import reducer_shares, remote_messages, server_ranges
+from paceline.protocol.hosts.calls import CALLS, NOTES
+from tests.fuzz import decoders, server_messages, worker_messages
+
+# Fuzz cases per decoder, where a case has several frames; ``make fuzz`` tries more.
+CONVERSATIONS = {"reducers": 800, "reducers of all": 800, "reducers coded": 600, "remote": 2_000, "ranges": 1_400}
+CONVERSATIONS |= {"row requests": 100, "row answers": 1_000}
+
+
+@pytest.mark.parametrize("name", sorted(decoders.targets()))
+def test_damaged_bytes_do_no_harm(name: str) -> None:
+    found = decoders.run(name, decoders.targets()[name], CONVERSATIONS.get(name, 4_000))
+    assert not found, "\n".join(found[:5])
+
+
+def test_a_decoder_that_fails_is_found_with_the_number_of_its_case() -> None:
+    careless = decoders.Target([b"abc"], lambda data: data.index(b"b"), ())
+    found = decoders.run("careless", careless, 100)
+    assert found
+    number = int(found[0].split()[4].rstrip(":"))
+    assert decoders.run("careless", careless, 1, first=number) == found[:1]
+
+
+def test_no_message_between_hosts_is_missing() -> None:
+    said = [message for message, _ in worker_messages.REDUCERS]
+    assert {type(message) for message in said} == set(get_args(reducer_shares.AnyReducerMessage))
+    asked = [message for message in worker_messages.SAID if isinstance(message, remote_messages.Ask)]
+    assert {type(ask.call) for ask in asked} == set(CALLS.values())
+    assert {type(note) for ask in asked for note in ask.notes} == set(NOTES.values())
+    assert {type(message) for message in worker_messages.SAID} == set(get_args(remote_messages.Any_))
+    assert {type(message) for _, message, _ in server_messages.SAID} == set(get_args(server_ranges.AnyServerMessage))
+
+
+@pytest.mark.parametrize("name", ["reducers", "reducers of all", "reducers coded", "remote", "ranges", "spec"])
+def test_what_is_not_damaged_is_taken(name: str) -> None:
+    for sample in decoders.targets()[name].samples[:1]:
+        decoders.targets()[name].feed(sample)

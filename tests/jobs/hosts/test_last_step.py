@@ -1,0 +1,53 @@
+"""Claims about the checkpoint that the standby's worker writes when the coordinator falls silent."""
+
+from __future__ import annotations
+
+import itertools
+import socket
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import pytest
+import torch
+
+from paceline.engine.checkpoint.checkpoints import Checkpoints
+from paceline.hosts.last_step import LastStep
+from tests.support.jobs.driver import run_job
+
+STEPS = 3
+
+
+@pytest.mark.parametrize("reads", ["a loader", "no loader", "a list of a loader's batches"])
+def test_kept_values_are_those_of_the_last_step(reads: str, tmp_path: Path) -> None:
+    """Worker 0 stands for the lost machine: it does not take the step in which the standby's worker waits."""
+    seats, is_in_next = dict[int, Any](), Event()
+    mine, its = socket.socketpair()
+
+    def body(run: Any) -> None:
+        seat = seats[run.rank] = run.worker.seat
+        if run.rank == 1:
+            seat.last_step = LastStep(seat, its)
+        weight, kept = torch.nn.Parameter(torch.zeros(2)), run.keep(steps=0)
+        optimizer = run.wrap(torch.optim.SGD([weight], lr=0.1))
+        batches: Any = torch.ones(STEPS + 2, 2)
+        if reads != "no loader":
+            loader = run.wrap([torch.ones(2) for _ in range(2 * len(batches))])
+            batches = loader if reads == "a loader" else list(loader)
+        for step, batch in zip(itertools.count(), batches):
+            optimizer.zero_grad()
+            (weight * batch).sum().backward()
+            if (step, run.rank) == (STEPS, 1):
+                is_in_next.set()
+            elif step == STEPS:
+                is_in_next.wait()
+                while not seats[1].line.awaits:
+                    pass
+                seats[1].last_step.write(tmp_path)
+                saved = Checkpoints(tmp_path).load()
+                assert (saved.step, saved.documents["worker-0"]["values"]) == (STEPS, {"steps": STEPS})
+            optimizer.step()
+            kept.steps += 1
+
+    with mine, its:
+        run_job(body, elsewhere=True, hosts=("", "b"))

@@ -1,0 +1,158 @@
+"""Buffers as scripts write them, including buffers that are assigned anew, so that they are another tensor each
+time."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from torch import nn, optim
+from torch.utils.data import DataLoader, TensorDataset
+
+from paceline.engine.checkpoint.keeping import Keeper
+from paceline.engine.exchange.average_buffers import ModelBuffers
+from paceline.params.packing import Tensors
+from tests.support.jobs.driver import run_job
+
+
+class Center(nn.Module):
+    """Subtracts a running mean."""
+
+    mean: torch.Tensor
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(1))
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        if self.training:
+            self.mean = 0.5 * self.mean + 0.5 * inputs.mean().view(1)
+        return inputs - self.mean
+
+
+def kept(model: nn.Module) -> Keeper:
+    keeper = Keeper()
+    keeper.add_buffers(ModelBuffers(model, list(model.named_buffers())))
+    return keeper
+
+
+def test_a_buffer_that_is_assigned_anew_is_saved_and_restored() -> None:
+    model = nn.Sequential(Center())
+    keeper = kept(model)
+    model(torch.ones(2))
+    tensors: Tensors = {}
+    document = keeper.state([], tensors)
+    again = nn.Sequential(Center())
+    other = kept(again)
+    again(torch.zeros(2))
+    other.load(document, tensors, [])
+    assert again[0].mean.tolist() == [0.5]
+
+
+def test_a_buffer_that_has_grown_is_restored_with_its_new_shape() -> None:
+    model, again = Center(), Center()
+    keeper, other = kept(model), kept(again)
+    model.mean = torch.arange(3.0)
+    tensors: Tensors = {}
+    document = keeper.state([], tensors)
+    other.load(document, tensors, [])
+    assert again.mean.tolist() == [0.0, 1.0, 2.0]
+    assert dict(again.named_buffers()).keys() == {"mean"}
+
+
+def center(epochs: int, leave: int = 0) -> Any:
+    """Trains with a running mean, which all workers must have alike in the end. With ``leave``, each worker leaves the
+    epoch after that many steps."""
+
+    def body(run: Any) -> float:
+        model: Any = nn.Sequential(Center(), nn.Linear(1, 1))
+        optimizer: Any = optim.SGD(model.parameters(), lr=0.01)
+        loader: Any = DataLoader(TensorDataset(torch.arange(12.0).view(-1, 1)))
+        model, optimizer, loader = run.wrap(model, optimizer, loader)
+        for _ in range(epochs):
+            for (x,) in loader:
+                optimizer.zero_grad()
+                model(x).sum().backward()
+                optimizer.step()
+                if run.step == leave:
+                    break
+        return float(model[0].mean)
+
+    return body
+
+
+@pytest.mark.parametrize("elsewhere", [False, True])
+def test_a_buffer_that_is_assigned_anew_is_averaged(elsewhere: bool) -> None:
+    first, second = run_job(center(2), workers=2, elsewhere=elsewhere)
+    assert first == second != 0.0
+
+
+class Keys(nn.Module):
+    """Keeps the last keys of length 1 in a queue, as MoCo does."""
+
+    queue: torch.Tensor
+    place: torch.Tensor
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.encoder = nn.Linear(3, 4)
+        self.register_buffer("queue", nn.functional.normalize(torch.randn(10, 4), dim=1))
+        self.register_buffer("place", torch.zeros((), dtype=torch.long))
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        keys = nn.functional.normalize(self.encoder(inputs), dim=1)
+        loss = (keys @ self.queue.clone().T).logsumexp(1).mean()
+        place = int(self.place)
+        self.queue[place : place + len(keys)] = keys.detach()
+        self.place.fill_((place + len(keys)) % len(self.queue))
+        return loss
+
+
+@pytest.mark.parametrize(("workers", "elsewhere"), [(1, False), (2, True), (3, False)])
+def test_a_queue_of_keys_is_one_workers_and_no_mean(workers: int, elsewhere: bool) -> None:
+    """Each key keeps the length 1, and the next is written behind the newest."""
+
+    def body(run: Any) -> tuple[list[float], list[float], int]:
+        model: Any = Keys()
+        optimizer: Any = optim.SGD(model.parameters(), lr=0.1)
+        loader: Any = DataLoader(TensorDataset(torch.randn(2 * 7 * workers, 3)), batch_size=2)
+        model, optimizer, loader = run.wrap(model, optimizer, loader)
+        for _ in range(2):
+            for (x,) in loader:
+                optimizer.zero_grad()
+                model(x).backward()
+                optimizer.step()
+        return model.queue.norm(dim=1).tolist(), model.queue.flatten().tolist(), int(model.place)
+
+    results = run_job(body, workers=workers, elsewhere=elsewhere)
+    assert results[0][0] == pytest.approx([1.0] * 10)
+    assert results[0][2] == 2 * 2 * 7 % 10
+    assert all(result == results[0] for result in results)
+
+
+@pytest.mark.parametrize("workers", [1, 2, 3])
+def test_buffers_do_not_change_after_a_stop_rule_has_ended_training(workers: int) -> None:
+    alone = run_job(center(1, leave=3), workers=workers)  # each worker's own, as that script ends there
+    ended = run_job(center(4), workers=workers, steps=3)
+    assert ended == [pytest.approx(sum(alone) / workers)] * workers
+    assert len(set(ended)) == 1
+
+
+def test_buffers_of_a_frozen_model_keep_their_bits() -> None:
+    """A mean of equal numbers, weighted by samples, would differ from them in the last digit."""
+
+    def body(run: Any) -> bool:
+        teacher = nn.BatchNorm1d(200).eval().requires_grad_(False)
+        before = torch.randn(200, generator=torch.Generator().manual_seed(0))
+        teacher.running_mean = before.clone()
+        model: Any = nn.Linear(1, 1)
+        model, teacher, optimizer, loader = run.wrap(
+            model, teacher, optim.SGD(model.parameters(), lr=0.1), DataLoader(TensorDataset(torch.ones(7, 1)), 2)
+        )
+        for (x,) in loader:
+            model(x).sum().backward()
+            optimizer.step()
+        return torch.equal(teacher.running_mean, before)
+
+    assert run_job(body, workers=3) == [True] * 3

@@ -1,0 +1,110 @@
+"""Batches of unequal size at pace sync, compared with their oracle: one process on the global batch."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import pytest
+import torch
+from torch import nn, optim
+from torch.utils.data import DataLoader
+
+from tests.support.jobs.driver import run_job
+from tests.support.jobs.regression import assert_close, loss_of, make_data, make_model
+
+BATCH = 12
+
+
+def train(run: Any, model: nn.Module, samples: int, batch: int, *, accumulate: int, clip: float) -> Any:
+    optimizer: Any = optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    loader: Any = DataLoader(make_data(samples), batch_size=batch)
+    if run is not None:
+        model, optimizer, loader = run.wrap(model, optimizer, loader)
+    sizes = []
+    for _ in range(2):
+        for index, (x, y) in enumerate(loader):
+            (loss_of(model, x, y) / accumulate).backward()
+            sizes.append(len(x))
+            if (index + 1) % accumulate == 0:
+                if clip:
+                    nn.utils.clip_grad_norm_(model.parameters(), clip)
+                optimizer.step()
+                optimizer.zero_grad()
+    return [p.detach().clone() for p in model.parameters()], sizes
+
+
+@pytest.fixture(autouse=True)
+def measures_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("paceline.data.balance.LASTS_S", 0.0)
+
+
+CASES = [(2, 0, 1, 0.0), (3, 0, 1, 0.05), (2, 0, 2, 0.0), (2, 1, 1, 0.0)]
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize(("workers", "servers", "accumulate", "clip"), CASES)
+@pytest.mark.parametrize("places", ["one host", "two hosts", pytest.param("a host each", marks=pytest.mark.long)])
+def test_equals_one_process_on_the_global_batch(
+    workers: int, servers: int, accumulate: int, clip: float, places: str
+) -> None:
+    hosts = {"one host": [], "two hosts": ["", "b", "b"], "a host each": ["", "b", "c"]}[places][:workers]
+    options: Any = {"elsewhere": True, "hosts": hosts} if hosts else {}
+    samples = 40 * BATCH * workers
+    model = make_model()  # here, as threads share torch's random numbers
+
+    def body(run: Any) -> Any:
+        return train(run, copy.deepcopy(model), samples, BATCH, accumulate=accumulate, clip=clip)
+
+    found = run_job(body, workers=workers, servers=servers, balance=True, slow="1:20x", **options)
+    expected, _ = train(None, copy.deepcopy(model), samples, BATCH * workers, accumulate=accumulate, clip=clip)
+    for parameters, _ in found:
+        assert_close(parameters, expected, 1e-12)
+    windows = list(zip(*(sizes for _, sizes in found), strict=True))
+    assert {sum(window) for window in windows} == {BATCH * workers}
+    assert windows[-1][1] < BATCH  # of the slow worker
+
+
+def train_on_two(run: Any, model: nn.Module, batch: int) -> Any:
+    """On one loader in the first epoch, then on two together, whose samples must have equal weights."""
+    optimizer: Any = optim.SGD(model.parameters(), lr=0.1)
+    one: Any = DataLoader(make_data(960), batch_size=batch)
+    other: Any = DataLoader(make_data(480), batch_size=batch // 2)
+    if run is not None:
+        model, optimizer, one, other = run.wrap(model, optimizer, one, other)
+    sizes = []
+    for batches in (zip(one), zip(one, other, strict=True), zip(one, other, strict=True)):
+        for parts in batches:
+            sizes.append(len(parts[0][0]))
+            optimizer.zero_grad()
+            sum(loss_of(model, x, y) for x, y in parts).backward()
+            optimizer.step()
+    return [p.detach().clone() for p in model.parameters()], sizes
+
+
+@pytest.mark.long
+def test_two_loaders_together_keep_equal_batches() -> None:
+    model = make_model()
+    found = run_job(lambda run: train_on_two(run, copy.deepcopy(model), BATCH), balance=True, slow="1:20x")
+    expected, _ = train_on_two(None, copy.deepcopy(model), 2 * BATCH)
+    for parameters, sizes in found:
+        assert_close(parameters, expected, 1e-12)
+        assert sizes[39] != BATCH  # at the end of the first epoch
+        assert sizes[40:] == [BATCH] * 80
+
+
+def test_a_stream_keeps_equal_batches() -> None:
+    def body(run: Any) -> list[int]:
+        model = nn.Linear(5, 3, dtype=torch.float64)
+        stream: Any = [(x, y) for x, y in DataLoader(make_data(480), batch_size=BATCH)]
+        model, optimizer, loader = run.wrap(model, optim.SGD(model.parameters(), lr=0.1), stream)
+        sizes = []
+        for x, y in loader:
+            loss_of(model, x, y).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            sizes.append(len(x))
+        return sizes
+
+    assert run_job(body, balance=True, slow="1:20x") == [[BATCH] * 20] * 2

@@ -1,0 +1,395 @@
+"""With ``--batches-per-step V``, any number of workers trains the same bits: those of V workers, up to rounding."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn, optim
+from torch.optim.lr_scheduler import OneCycleLR, StepLR
+from torch.optim.swa_utils import AveragedModel
+from torch.utils.data import DataLoader, IterableDataset, Subset
+
+from paceline.hosts.allreduce import early_buckets
+from tests.support.jobs.driver import run_job
+from tests.support.jobs.step_scripts import (
+    BATCHES,
+    DATA,
+    Script,
+    V,
+    filled,
+    one_result,
+    trained,
+    values_of,
+    warnings_told,
+)
+
+
+def rounded(values: Any) -> Any:
+    return pytest.approx(values, rel=1e-4, abs=1e-5)
+
+
+# --- models and optimizers ---
+
+
+class Adam(Script):
+    def make_optimizer(self) -> Any:
+        return optim.AdamW(self.model.parameters(), 0.01)
+
+
+class SparseEmbedding(Script):
+    original = filled(nn.Sequential(nn.Embedding(30, 2, sparse=True), nn.Flatten(), nn.Linear(6, 3)))
+
+    def make_optimizer(self) -> Any:
+        return optim.SGD(self.model.parameters(), 0.05)
+
+    def loss(self, x: Tensor, y: Tensor) -> Any:
+        return super().loss((x.abs() * 10).long() % 30, y)
+
+
+class Branches(Script):
+    """Some steps have no gradient of the second layer, and others have one from some of their batches."""
+
+    original = filled(nn.ModuleList([nn.Linear(3, 3), nn.Linear(3, 3)]))
+
+    def loss(self, x: Tensor, y: Tensor) -> Any:
+        is_deep = any(torch.equal(x, BATCHES[batch][0]) for batch in (1, 2, 8))
+        return (self.model[1](self.model[0](x)) - y if is_deep else self.model[0](x) - y).square().mean()
+
+
+class Unfreezes(Script):
+    def make_optimizer(self) -> Any:
+        self.model[0].requires_grad_(False)
+        return super().make_optimizer()
+
+    def after_epoch(self) -> None:
+        self.model[0].requires_grad_(True)
+
+
+class AddsGroup(Script):
+    def make_optimizer(self) -> Any:
+        self.model[0].requires_grad_(False)
+        return optim.SGD(self.model[2].parameters(), 0.05, momentum=0.9)
+
+    def after_epoch(self) -> None:
+        if self.epoch == 0:
+            self.optimizer.add_param_group({"params": self.model[0].requires_grad_(True).parameters()})
+
+
+class NotFinite(Script):
+    def make_loader(self) -> Any:
+        return [(x * math.nan, y) if batch in (1, 7) else (x, y) for batch, (x, y) in enumerate(BATCHES)]
+
+
+class Closure(Script):
+    def train_on(self, x: Tensor, y: Tensor) -> None:
+        self.optimizer.zero_grad()
+        self.optimizer.step(lambda: self.loss(x, y).backward())
+
+
+class ZeroesInPlace(Script):
+    def train_on(self, x: Tensor, y: Tensor) -> None:
+        self.loss(x, y).backward()
+        self.optimizer.step()
+        self.optimizer.zero_grad(set_to_none=False)
+
+
+# --- clipping ---
+
+
+class Clips(Script):
+    def before_step(self) -> None:
+        nn.utils.clip_grad_norm_(self.model.parameters(), 0.5)
+
+
+class ClipsLargest(Script):
+    def before_step(self) -> None:
+        nn.utils.clip_grad_norm_(self.model.parameters(), 0.2, norm_type=math.inf)
+
+
+class ClipsTwice(Clips):
+    def before_step(self) -> None:
+        nn.utils.clip_grad_norm_(self.model.parameters(), 1.0)
+        super().before_step()
+
+
+class ClipsBranches(Clips, Branches): ...
+
+
+class ClipsNotFinite(Clips, NotFinite): ...
+
+
+# --- what follows a step ---
+
+
+class Schedule(Script):
+    def prepare(self) -> None:
+        steps = len(self.loader) if self.run else len(self.loader) // V
+        self.schedule = OneCycleLR(self.optimizer, 0.1, total_steps=self.epochs * steps + 1)
+
+    def after_step(self) -> None:
+        self.schedule.step()
+
+
+class WrappedSchedule(Schedule):
+    def prepare(self) -> None:
+        super().prepare()
+        if self.run:
+            self.run.wrap(self.schedule)
+
+
+class EpochSchedule(Script):
+    def prepare(self) -> None:
+        self.schedule = StepLR(self.optimizer, 1, 0.5)
+
+    def after_epoch(self) -> None:
+        self.schedule.step()
+
+
+class Averages(Script):
+    def prepare(self) -> None:
+        self.average = AveragedModel(self.model)
+
+    def after_step(self) -> None:
+        self.average.update_parameters(self.model)
+
+    def result(self) -> Any:
+        return values_of(self.average)
+
+
+class Hooks(Script):
+    def prepare(self) -> None:
+        self.seen: list[float] = []
+        self.optimizer.register_step_post_hook(lambda *_: self.seen.extend(values_of(self.model)))
+
+    def result(self) -> Any:
+        return self.seen
+
+
+class AsksStepped(Script):
+    def prepare(self) -> None:
+        self.seen: list[float] = []
+
+    def after_step(self) -> None:
+        if self.run is None or self.run.stepped:
+            self.seen.extend(values_of(self.model))
+
+    def result(self) -> Any:
+        return self.seen
+
+
+# --- loaders ---
+
+
+class Listed(Script):
+    """The batches have unequal sizes, and the last step has two."""
+
+    def make_loader(self) -> Any:
+        return [DATA[4 * batch : 4 * batch + 1 + batch % 4] for batch in range(10)]
+
+
+class Ranged(Script):
+    def prepare(self) -> None:
+        self.loader = self.run.wrap(range(9), count=lambda _: 4) if self.run else BATCHES[:9]
+
+    def train_epoch(self) -> None:
+        for batch in self.loader:
+            self.train_on(*BATCHES[batch])
+
+
+class _Samples(IterableDataset[Any]):
+    def __iter__(self) -> Iterator[Any]:
+        return (DATA[sample] for sample in range(38))
+
+
+class Stream(Script):
+    def make_loader(self) -> Any:
+        return DataLoader(_Samples(), 4)
+
+
+class ShortLastBatch(Script):
+    def make_loader(self) -> Any:
+        return DataLoader(Subset(DATA, range(38)), 4)
+
+
+class Peeks(Script):
+    def prepare(self) -> None:
+        next(iter(self.loader))
+
+    def after_epoch(self) -> None:
+        self.prepare()
+
+
+class ReadsStatistics(Script):
+    def prepare(self) -> None:
+        total = sum(x.double().sum().item() for x, _ in self.loader)
+        self.total = round(self.run.sum(total) if self.run else total, 6)
+
+    def after_epoch(self) -> None:
+        self.prepare()
+
+    def result(self) -> Any:
+        return [*super().result(), self.total]
+
+
+class Evaluates(Script):
+    def prepare(self) -> None:
+        self.valid = self.run.wrap(DataLoader(DATA, 5)) if self.run else DataLoader(DATA, 5)
+        self.hits: list[float] = []
+
+    def after_epoch(self) -> None:
+        self.model.eval()
+        for loader in (self.valid, self.loader):
+            with torch.no_grad():
+                hits = sum(int((self.model(x) > y).sum()) for x, y in loader)
+            self.hits.append(self.run.sum(hits) if self.run else hits)
+        self.model.train()
+
+    def result(self) -> Any:
+        return [*super().result(), *self.hits]
+
+
+class EvaluatesWithinEpochs(Evaluates):
+    def after_step(self) -> None:
+        if self.run is None or self.run.stepped:
+            with torch.no_grad():
+                hits = sum(int((self.model(x) > y).sum()) for x, y in self.valid)
+            self.hits.append(self.run.sum(hits) if self.run else hits)
+
+    def after_epoch(self) -> None: ...
+
+
+class BreaksAfterStep(Script):
+    def train_epoch(self) -> None:
+        for x, y in self.loader:
+            self.train_on(x, y)
+            if self.run.stepped and self.run.step % 2 == 0:
+                break
+
+    def alone(self, per_step: int = V) -> Any:
+        self.loader = BATCHES[: 2 * V]
+        return super().alone(per_step)
+
+
+SCRIPTS = (
+    *(Adam, SparseEmbedding, Branches, Unfreezes, AddsGroup, NotFinite, Closure, ZeroesInPlace),
+    *(Clips, ClipsLargest, ClipsTwice, ClipsBranches, ClipsNotFinite),
+    *(Schedule, WrappedSchedule, EpochSchedule, Averages, Hooks, AsksStepped),
+    *(Listed, Ranged, Stream, ShortLastBatch, Peeks, Evaluates, EvaluatesWithinEpochs, BreaksAfterStep),
+)
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_any_number_of_workers_trains_the_bits_of_one_process_that_averages_the_batches(script: type[Script]) -> None:
+    with warnings_told() as told:
+        found = one_result(script)
+    assert found == rounded(script().alone())
+    assert not [text for text in told if "depend" in text]
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_workers_without_a_batch_change_no_bit(script: type[Script]) -> None:
+    one_result(script, (2, V + 1))
+
+
+def test_loop_without_steps_gets_each_batch_once() -> None:
+    assert one_result(ReadsStatistics, (1, 3, V)) == rounded(ReadsStatistics().alone())
+
+
+def test_result_is_that_of_v_workers_without_the_option() -> None:
+    assert one_result(ShortLastBatch, (1, 2, V)) == rounded(trained(ShortLastBatch, V, batches_per_step=None))
+
+
+def test_shuffled_epochs_are_those_of_v_workers_without_the_option() -> None:
+    class Shuffles(Script):
+        def make_loader(self) -> Any:
+            return DataLoader(DATA, 4, shuffle=True)
+
+    assert one_result(Shuffles) == rounded(trained(Shuffles, V, batches_per_step=None))
+
+
+@pytest.mark.parametrize("script", [Adam, SparseEmbedding, ClipsBranches, Schedule])
+def test_servers_change_no_bit(script: type[Script]) -> None:
+    assert trained(script, 3, servers=2) == trained(script, 1)
+
+
+class BatchNorm(Script):
+    original = filled(nn.Sequential(nn.BatchNorm1d(3), nn.Linear(3, 3)))
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize("hosts", [("", "b"), ("", "b", "b"), ("a", "b", "c")], ids="+".join)
+@pytest.mark.parametrize("script", [SparseEmbedding, ClipsBranches, BatchNorm])
+def test_other_hosts_change_no_bit(script: type[Script], hosts: tuple[str, ...]) -> None:
+    assert trained(script, len(hosts), elsewhere=True, hosts=hosts) == trained(script, 1, elsewhere=False)
+
+
+def test_rows_of_a_worker_on_the_coordinators_host_are_added_like_those_of_others() -> None:
+    assert trained(SparseEmbedding, 2, elsewhere=True, hosts=("", "b")) == trained(SparseEmbedding, 1)
+
+
+def test_worker_that_would_send_gradients_during_backward_stores_them_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+    class BeginsWithOneBatch(Script):
+        """Worker 1 stores its first gradient in step 2."""
+
+        def prepare(self) -> None:
+            for x, y in self.run.wrap(BATCHES[:1]):
+                self.train_on(x, y)
+
+    monkeypatch.setattr(early_buckets, "LEAST_BYTES", 0)
+    assert trained(BeginsWithOneBatch, 2, elsewhere=True, hosts=("b", "")) == trained(BeginsWithOneBatch, 1)
+
+
+def test_option_clip_clips_the_averaged_gradient() -> None:
+    assert one_result(Script, clip=0.5) == rounded(Clips().alone())
+
+
+def test_batch_norm_ends_each_step_with_the_mean_of_its_batches() -> None:
+    class Statistics(BatchNorm):
+        def result(self) -> Any:
+            norm = self.model[0]
+            return values_of(self.model), norm.running_mean.tolist(), int(norm.num_batches_tracked)
+
+    expected = torch.zeros(3)
+    for _ in range(Script.epochs):
+        for samples in DATA.tensors[0].split(4 * V):
+            expected = 0.9 * expected + 0.1 * samples.mean(0)
+    _, mean, steps = one_result(Statistics, (1, 2, 3, V + 1))
+    assert (mean, steps) == (rounded(expected.tolist()), 6)
+
+
+@pytest.mark.parametrize("script", [Script, ShortLastBatch, Stream])
+def test_split_batches_take_the_steps_of_one_process(script: type[Script]) -> None:
+    assert one_result(script, split_batches=True) == rounded(script().alone(1))
+
+
+def test_option_steps_counts_steps_and_not_batches() -> None:
+    class TwoSteps(Script):
+        epochs = 1
+
+        def make_loader(self) -> Any:
+            return BATCHES[: 2 * V]
+
+    assert one_result(Script, (1, 3, V + 1), steps=2) == rounded(TwoSteps().alone())
+
+
+def test_length_of_loader_is_steps_before_an_epoch_and_own_batches_after_it() -> None:
+    def body(run: Any) -> tuple[int, set[int], int, int, int]:
+        script = ShortLastBatch(run)
+        before, within, batches = len(script.loader), set(), 0
+        for x, y in script.loader:
+            script.train_on(x, y)
+            within.add(len(script.loader))
+            batches += 1
+        return before, within, run.step, len(script.loader), batches
+
+    for before, within, steps, after, batches in run_job(body, workers=2, batches_per_step=V):
+        assert (before, within, steps, after) == (3, {3}, 3, batches)

@@ -1,0 +1,231 @@
+"""Pace sync with gradients that process groups average: as with shared memory, to the last bits."""
+
+from __future__ import annotations
+
+import copy
+import os
+import signal
+from pathlib import Path
+from threading import Event
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+import torch
+from torch import nn, optim
+from torch.utils.data import DataLoader, TensorDataset
+
+from paceline.engine.exchange import process_groups
+from paceline.engine.exchange.during_backward import Buckets
+from paceline.engine.exchange.process_groups import ProcessGroups, Way, choose_way
+from paceline.engine.exchange.spec import compare
+from paceline.errors import ConfigError, HostError
+from tests.support.jobs.driver import local_seat, run_job
+from tests.support.slot_specs import make_spec, make_table
+
+X = torch.randn(22, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
+MODEL = nn.Sequential(nn.Linear(3, 5), nn.Tanh(), nn.Linear(5, 1)).double()
+
+
+@pytest.fixture(autouse=True)
+def _by_gloo(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PACELINE_GROUPS", "gloo")
+
+
+def train(clip: float | None, every: int) -> Any:
+    def body(run: Any) -> list[torch.Tensor]:
+        model = copy.deepcopy(MODEL)
+        optimizer: Any = optim.AdamW(model.parameters(), lr=0.05)
+        loader: Any = DataLoader(TensorDataset(X), batch_size=4, shuffle=True)
+        model, optimizer, loader = run.wrap(model, optimizer, loader)
+        for _ in range(3):
+            for number, (x,) in enumerate(loader, 1):
+                (model(x) - x.sum(1, keepdim=True)).pow(2).mean().backward()
+                if number % every == 0:
+                    if clip is not None:
+                        nn.utils.clip_grad_norm_(model.parameters(), clip)
+                    optimizer.step()
+                    optimizer.zero_grad()
+        return [parameter.detach().clone() for parameter in model.parameters()]
+
+    return body
+
+
+@pytest.mark.parametrize(("clip", "every"), [(None, 1), (0.5, 1), (None, 2)])
+@pytest.mark.parametrize("workers", [2, 3])
+def test_groups_train_as_shared_memory_does(
+    workers: int, clip: float | None, every: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """22 samples: some workers have no part of the last batch."""
+    by_groups = run_job(train(clip, every), workers=workers)
+    monkeypatch.setenv("PACELINE_GROUPS", "off")
+    by_memory = run_job(train(clip, every), workers=workers)[0]
+    for found in by_groups:
+        for mine, expected in zip(found, by_memory, strict=True):
+            torch.testing.assert_close(mine, expected, rtol=1e-12, atol=1e-12)
+
+
+def test_a_state_that_one_script_loads_counts_for_all() -> None:
+    def body(run: Any) -> list[float]:
+        weight = nn.Parameter(torch.ones(2, dtype=torch.float64))
+        optimizer = optim.SGD([weight], lr=1.0, momentum=0.5)
+        run.wrap(optimizer)
+        weight.grad = torch.ones_like(weight)
+        optimizer.step()
+        if run.rank == 1:
+            state = optimizer.state_dict()
+            state["state"][0]["momentum_buffer"] = torch.full((2,), 8.0, dtype=torch.float64)
+            optimizer.load_state_dict(state)
+        weight.grad = torch.ones_like(weight)
+        optimizer.step()
+        return weight.tolist()
+
+    assert run_job(body, workers=3) == [[1.0 - 1.0 - (0.5 * 8.0 + 1.0)] * 2] * 3
+
+
+def test_a_large_norm_of_16_bit_gradients_is_finite() -> None:
+    def body(run: Any) -> list[float]:
+        weight = nn.Parameter(torch.zeros(10_000, dtype=torch.float16))
+        optimizer = optim.SGD([weight], lr=0.001)
+        run.wrap(optimizer)
+        weight.grad = torch.full_like(weight, 1000.0)
+        optimizer.step()
+        return weight[:1].tolist()
+
+    assert run_job(body, workers=2) == [[-1.0]] * 2
+
+
+def test_a_step_that_all_workers_skip_leaves_the_parameters_alone() -> None:
+    """The step before it had sent what the script itself had changed."""
+
+    def body(run: Any) -> list[float]:
+        weight = nn.Parameter(torch.ones(2, dtype=torch.float64))
+        optimizer = optim.SGD([weight], lr=1.0)
+        run.wrap(optimizer)
+        for gradient in (1.0, float("nan"), 1.0):
+            if gradient == 1.0:
+                weight.data.add_(5.0)
+            weight.grad = torch.full_like(weight, gradient)
+            optimizer.step()
+        return weight.tolist()
+
+    assert run_job(body, workers=2) == [[1.0 + 5.0 - 1.0 + 5.0 - 1.0] * 2] * 2
+
+
+def test_a_worker_without_a_gpu_among_gpus_is_named() -> None:
+    on_cpu = make_spec(make_table([((3,), "float32")]), [], 2, 0, 0)
+    on_gpu = msgspec.structs.replace(on_cpu, groups="nccl")
+    with pytest.raises(ConfigError, match="on a GPU on worker 0, but not on worker 1"):
+        compare(on_cpu, msgspec.msgpack.encode(on_gpu), rank=1)
+    with pytest.raises(ConfigError, match="on a GPU on worker 1, but not on worker 0"):
+        compare(on_gpu, msgspec.msgpack.encode(on_cpu), rank=1)
+
+
+def test_groups_outlive_epochs_in_which_some_workers_have_no_last_batch() -> None:
+    """22 samples in batches of 4: one worker has no part of the last step of an epoch."""
+
+    def body(run: Any) -> int:
+        train(None, 1)(run)
+        return int(local_seat(run).exchanges[0].memory.versions[0])
+
+    for workers in (2, 4):
+        assert run_job(body, workers=workers) == [0] * workers
+
+
+def test_buckets_have_the_memory_format_of_their_parameters() -> None:
+    """Otherwise torch would copy the average back tensor by tensor."""
+    layer = nn.Conv2d(8, 16, 3).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    buckets = Buckets([*layer.parameters()])
+    layer(torch.ones(2, 8, 9, 9)).sum().backward()
+    assert [view.stride() for view in buckets.views] == [p.grad.stride() for p in layer.parameters()]
+    buckets.fill(0, 0.5)
+    assert all(torch.equal(v, p.grad / 2) for v, p in zip(buckets.views, layer.parameters(), strict=True))
+
+
+@pytest.mark.local_workers  # remote ones use no process groups
+def test_an_error_of_torch_is_named_if_no_group_can_be_formed(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(**_: Any) -> Any:
+        raise RuntimeError("NCCL error: invalid usage\nLast error:\nDuplicate GPU detected")
+
+    def body(run: Any) -> None:
+        weight = nn.Parameter(torch.ones(3))
+        optimizer = optim.SGD([weight], lr=0.1)
+        run.wrap(optimizer)
+        weight.grad = torch.ones_like(weight)
+        optimizer.step()
+
+    monkeypatch.setattr(torch.distributed, "ProcessGroupGloo", SimpleNamespace(create_device=refuse))
+    with pytest.raises(HostError, match=r"NCCL error: invalid usage \.\.\. Duplicate GPU detected"):
+        run_job(body, workers=2)
+
+
+def test_the_file_of_an_nccl_group_stays_until_the_group_is_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A thread of torch may read it, and then waits minutes for a missing file. torch's NCCL group is imitated."""
+    done = SimpleNamespace(is_completed=lambda: True, wait=lambda *limit: None)
+
+    def nccl(store: Any, rank: int, size: int, options: Any) -> Any:
+        store.set("address", "of rank 0")
+        return SimpleNamespace(store=store, allreduce=lambda tensors: done, abort=lambda: None)
+
+    vars(nccl)["Options"] = lambda: SimpleNamespace(config=SimpleNamespace())
+    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", nccl, raising=False)
+    monkeypatch.setattr(os, "environ", {})
+    groups = ProcessGroups("nccl", tmp_path / "group", 0)
+    groups.sum(groups.get((0, 1), "both", lambda: True), [torch.ones(1)], lambda: False)
+    assert (os.environ["TORCH_NCCL_DUMP_ON_TIMEOUT"], os.environ["NCCL_SOCKET_IFNAME"]) == ("0", "lo")
+    assert len(list(tmp_path.iterdir())) == 1
+    groups.drop()
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_worker_ends_itself_if_nccl_does_not_close_its_groups(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    killed, is_over = [], Event()
+
+    def kill(*what: int) -> None:
+        killed.append(what)
+        is_over.set()
+
+    monkeypatch.setattr(os, "kill", kill)
+    monkeypatch.setattr(process_groups, "_HANG_S", 0.01)
+    groups = ProcessGroups("nccl", tmp_path / "group", 3)
+    groups._groups["stuck"] = process_groups._Group(SimpleNamespace(abort=is_over.wait))
+    groups.drop()
+    assert killed == [(os.getpid(), signal.SIGKILL)]
+    assert "worker 3 ends itself: NCCL" in capsys.readouterr().err
+
+
+@pytest.mark.local_workers  # remote ones use no process groups
+def test_workers_know_how_many_gpus_they_have_together() -> None:
+    """Each may see only its own GPU, or all may use the first one."""
+
+    def body(run: Any) -> tuple[int, int]:
+        run.wrap(optim.SGD([nn.Parameter(torch.ones(3))], lr=0.1))
+        count = local_seat(run).collectives.count
+        return count(f"GPU {run.rank}"), count("GPU 0" if run.rank else "")
+
+    assert run_job(body, workers=3) == [(3, 1)] * 3
+
+
+@pytest.mark.parametrize(
+    ("asked", "workers", "gpus", "obstacle", "way"),
+    [
+        ("", 2, 0, "", Way()),
+        ("", 2, 0, "parameter servers", Way()),  # nobody expects NCCL on CPUs
+        ("", 2, 2, "", Way("nccl")),
+        ("", 2, 1, "", Way("", "no NCCL: 1 GPU for 2 workers")),
+        ("", 2, 2, "parameter servers", Way("", "no NCCL: parameter servers")),
+        ("off", 2, 2, "", Way("", "no NCCL: PACELINE_GROUPS=off")),
+        ("gloo", 2, 0, "", Way("gloo")),
+        ("gloo", 2, 0, "sparse gradients", Way("", "no gloo: sparse gradients")),
+    ],
+)
+def test_the_way_of_gradients_has_a_reason(
+    asked: str, workers: int, gpus: int, obstacle: str, way: Way, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PACELINE_GROUPS", asked)
+    assert choose_way(workers, gpus, obstacle) == way

@@ -1,0 +1,127 @@
+"""At sync a worker's parameters are a private mapping of the shared ones, and behave like the script's own tensors."""
+
+from __future__ import annotations
+
+import copy
+import os
+from typing import Any
+
+import pytest
+import torch
+from torch import nn, optim
+
+from paceline.engine.exchange.mapped_parameters import MappedParameters, can_map
+from paceline.memory import segment
+from paceline.memory.private_pages import PrivatePages
+from paceline.params.table import tabulate
+from paceline.run.session import Run
+from tests.support.jobs.driver import local_seat, run_job
+
+pytestmark = [
+    pytest.mark.local_workers,
+    pytest.mark.skipif(not can_map(), reason="this kernel or PyTorch cannot map parameters"),
+]
+_MODEL = nn.Sequential(nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 64)).double()
+_INPUTS = torch.randn(8, 64, dtype=torch.float64)
+
+
+def _made() -> tuple[nn.Module, optim.Optimizer]:
+    model = copy.deepcopy(_MODEL)
+    return model, optim.SGD(model.parameters(), lr=0.1)
+
+
+def _train(model: nn.Module, optimizer: optim.Optimizer, steps: int) -> torch.Tensor:
+    for _ in range(steps):
+        optimizer.zero_grad()
+        model(_INPUTS).square().mean().backward()
+        optimizer.step()
+    return nn.utils.parameters_to_vector(model.parameters()).detach()
+
+
+def _own_bytes(run: Run) -> int:
+    mapped = local_seat(run).exchanges[0].replica.mapped
+    assert mapped is not None
+    return sum(stop - start for start, stop in mapped._pages.written())
+
+
+def test_worker_has_no_copy_of_parameters_that_its_script_leaves_alone() -> None:
+    def body(run: Run) -> list[int]:
+        model, optimizer = run.wrap(*_made())
+        own = []
+        for edits in (False, True, True, False):
+            with torch.no_grad():
+                model[2].bias.add_(1.0) if edits else None
+            _train(model, optimizer, 1)
+            own.append(_own_bytes(run))
+        return own
+
+    for first, edited, again, last in run_job(body):
+        assert first == last == 0 < edited == again < 64 * 64 * 8
+
+
+@pytest.mark.parametrize("options", [{"pace": "async"}, {"pace": "local:2"}, {"pace": "quorum:1"}])
+def test_parameters_are_copies_where_others_step_while_the_script_reads(options: dict[str, Any]) -> None:
+    def body(run: Run) -> object:
+        run.wrap(*_made())
+        return local_seat(run).exchanges[0].replica.mapped
+
+    assert run_job(body, **options) == [None, None]
+
+
+def test_tensors_in_the_memory_of_parameters_follow_them_and_can_change_them() -> None:
+    def body(run: Run | None) -> torch.Tensor:
+        model, optimizer = _made()
+        earlier = model.state_dict()["0.weight"]
+        if run is not None:
+            run.wrap(model, optimizer)
+        later = model.get_parameter("2.weight").detach().numpy()
+        for _ in range(3):
+            _train(model, optimizer, 1)
+            later[5] = 0.0  # torch does not notice this
+        return torch.cat([_train(model, optimizer, 1), earlier.flatten(), torch.from_numpy(later).flatten()])
+
+    for found in run_job(body):
+        torch.testing.assert_close(found, body(None), rtol=0, atol=1e-12)
+
+
+def test_worker_whose_script_has_ended_keeps_its_parameters_while_others_train() -> None:
+    def body(run: Run) -> nn.Module:
+        model, optimizer = run.wrap(*_made())
+        _train(model, optimizer, 5 if run.rank else 2)
+        return model
+
+    for model, steps in zip(run_job(body), (2, 5), strict=True):
+        torch.testing.assert_close(_train(model, _made()[1], 0), _train(*_made(), steps), rtol=0, atol=1e-12)
+
+
+def test_storage_of_a_parameter_has_only_its_own_values() -> None:
+    """Else a saved tensor would bring the whole model into its file."""
+    assert run_job(lambda run: run.wrap(*_made())[0][0].bias.untyped_storage().nbytes()) == [64 * 8] * 2
+
+
+def test_backward_after_a_step_is_refused_as_in_one_process() -> None:
+    def body(run: Run) -> None:
+        model, optimizer = run.wrap(*_made())
+        stale = model(_INPUTS).sum()
+        _train(model, optimizer, 1)
+        with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+            stale.backward()
+
+    run_job(body)
+
+
+def test_forked_process_keeps_the_values_that_the_parameters_had() -> None:
+    parameter, fd = nn.Parameter(torch.zeros(4096)), segment.create("test", 4 * 4096)
+    shared, table = segment.attach(fd), tabulate([("p", 0, parameter)])
+    mapped = MappedParameters(PrivatePages(fd, (0, len(shared))), shared, table, [parameter])
+    os.close(fd)
+    mapped.find_edits()
+    mapped.pull(has_stepped=True)
+    values, own = torch.frombuffer(shared, dtype=torch.float32).numpy(), parameter.detach().numpy()
+    values[:] = 1.0
+    if (child := os.fork()) == 0:
+        values[:] = 2.0  # as a step would
+        os._exit(int(own.max()))
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 1
+    mapped.pull(has_stepped=False)
+    assert (own == 2.0).all()

@@ -1,0 +1,192 @@
+"""The manual agrees with the program: its links, commands, options and scripts exist."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import shlex
+import tomllib
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import paceline
+from paceline.cli.command_line import parse
+from paceline.cli.main import answer
+from paceline.cli.options import notes_of_variables, resolve
+from paceline.config import Job, parse_layout
+from tests.support import readme
+
+ROOT = readme.ROOT
+ENGLISH = readme.ENGLISH.read_text(encoding="utf-8")
+DOCUMENTS = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
+
+LINK = re.compile(r"\]\(([^)#\s]+)(?:#([^)]*))?\)")
+PATH = re.compile(r"`([\w./-]+(?:\.py|/))`")
+VARIABLE = re.compile(r"(\w+)=(.*)", re.DOTALL)
+# Programs whose options are not checked.
+OTHERS = {".", "pip", "git", "cd", "sbatch", "kubectl", "jupyter", "scp", "flwr"}
+
+PAGES = [*readme.MANUAL, *readme.CHINESE_MANUAL]
+pages = pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
+FIRST_SHOWN_ON = {
+    tuple(session): page for page in reversed(PAGES) for session in readme.sessions(page.read_text("utf-8"))
+}
+
+
+@pages
+def test_every_command_that_is_shown_is_understood(
+    page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    text = page.read_text(encoding="utf-8")
+    for shown in (*readme.MANUAL, page):
+        for name, code in readme.files(shown.read_text(encoding="utf-8")).items():
+            (tmp_path / name).write_text(code)
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    monkeypatch.chdir(tmp_path)
+    for session in readme.sessions(text):
+        if FIRST_SHOWN_ON[tuple(session)] != page:
+            continue
+        with monkeypatch.context() as environment:
+            for command in session:
+                _understand(command, environment)
+    capsys.readouterr()
+
+
+def _understand(command: str, environment: pytest.MonkeyPatch) -> None:
+    """Fails for a command, an option or a value that does not exist. Starts nothing."""
+    words = shlex.split(command)
+    if words[0] == "export":
+        del words[0]
+    while words and (variable := VARIABLE.fullmatch(words[0])):
+        environment.setenv(variable[1], variable[2])
+        del words[0]
+    assert not notes_of_variables(os.environ), command
+    match words:
+        case ["paceline", ("run" | "demo") as name, _, *_]:
+            options = [word for word in words[2:] if word != "--dry-run"]
+            if "--layout" in options:  # a dry run would plan its memory, which takes seconds
+                place = options.index("--layout")
+                parse_layout(options[place + 1])
+                del options[place : place + 2]
+            assert answer([name, "--dry-run", *options]) == 0, command
+        case ["paceline", "export", _, _, *_]:
+            assert answer(words[1:]) == 0, command
+        case ["paceline", *names] if all(map(str.isalnum, names)):
+            assert answer([*names, "--help"]) == 0, command
+        case ["paceline", *options]:
+            parse(options)
+        case ["torchrun", *options]:
+            from torch.distributed.run import get_args_parser
+
+            assert Path(get_args_parser().parse_args(options).training_script).exists(), command
+            Job("train", **{"workers": 8, **resolve({}, os.environ).values, "engine": "torchrun"})
+        case ["ray", "job", "submit", *options]:
+            _understand(shlex.join(options[options.index("--") + 1 :]), environment)
+        case ["python" | "python3", "-m", module, *_]:
+            assert find_spec(module), command
+        case ["python", script, *_]:
+            assert Path(script).exists() or (ROOT / script).exists(), command
+        case ["make", target, *_]:
+            assert re.search(rf"^{target}:", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE), command
+        case [program, *_]:
+            assert program in OTHERS, command
+
+
+@pages
+def test_python_that_is_shown_parses_and_uses_what_paceline_has(page: Path) -> None:
+    known: dict[str, Any] = {"paceline": paceline, "run": paceline.Run, "store": paceline.Store}
+    text = page.read_text(encoding="utf-8")
+    for code in [*readme.blocks(text, "python"), *readme.files(text).values()]:
+        for node in ast.walk(ast.parse(code)):
+            if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in known:
+                assert hasattr(known[node.value.id], node.attr), f"{node.value.id}.{node.attr}"
+
+
+def test_without_the_marked_lines_the_example_is_plain_pytorch() -> None:
+    mark = "  # <--"
+    lines = readme.files(ENGLISH)["train.py"].splitlines()
+    assert [line.removesuffix(mark).strip() for line in lines if line.endswith(mark)] == [
+        "import paceline",
+        "run = paceline.init()",
+        "model, optimizer, loader, scheduler = run.wrap(model, optimizer, loader, scheduler)",
+        "run.log(loss=loss)",
+    ]
+    others = ast.parse("\n".join(line for line in lines if not line.endswith(mark)))
+    assert not {"paceline", "run"} & {node.id for node in ast.walk(others) if isinstance(node, ast.Name)}
+
+
+def test_both_languages_show_the_same_scripts() -> None:
+    english, chinese = (
+        {
+            (name, ast.dump(ast.parse(code)))
+            for page in pages
+            for name, code in readme.files(page.read_text(encoding="utf-8")).items()
+        }
+        for pages in (readme.MANUAL, readme.CHINESE_MANUAL)
+    )
+    assert chinese
+    assert chinese <= english
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+def test_what_is_linked_and_named_exists(document: Path) -> None:
+    text = document.read_text(encoding="utf-8")
+    for target, heading in LINK.findall(text):
+        if "://" in target:
+            continue
+        path = document.parent / target
+        assert path.exists(), target
+        if heading:
+            assert heading in _headings(path), f"{target}#{heading}"
+    for name in PATH.findall(text):
+        if document not in PAGES:
+            assert (ROOT / name).exists() or (ROOT / "paceline" / name).exists(), name
+        elif name.startswith(("docs/", "examples/", "tests/", "benchmarks/")):
+            assert (ROOT / name).exists(), name
+
+
+def _headings(page: Path) -> set[str]:
+    """The headings as GitHub makes links of them."""
+    titles = re.findall(r"^#+ (.*)$", page.read_text(encoding="utf-8"), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
+
+
+@pytest.mark.parametrize("manual", [readme.MANUAL, readme.CHINESE_MANUAL], ids=["english", "chinese"])
+def test_every_page_of_the_manual_is_in_its_list(manual: list[Path]) -> None:
+    index = manual[1].parent / "index.md"
+    listed = {target for target, _ in LINK.findall(index.read_text(encoding="utf-8"))}
+    assert {page.name for page in manual[1:]} - {"index.md"} <= listed
+
+
+def test_every_page_is_in_the_sites_navigation() -> None:
+    sections = tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
+    listed = [page for section in sections for pages in section.values() for page in pages]
+    assert sorted(listed) == sorted(str(page.relative_to(ROOT / "docs")) for page in (ROOT / "docs").rglob("*.md"))
+
+
+def test_the_index_has_the_order_of_the_sites_navigation() -> None:
+    sections = tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
+    menu = [page for section in sections for pages in section.values() for page in pages]
+    rows = re.findall(
+        r"^\| \[[^\]]+\]\(([^)]+)\) \|", (ROOT / "docs" / "index.md").read_text(encoding="utf-8"), re.MULTILINE
+    )
+    assert rows == menu[1 : len(rows) + 1]
+
+
+@pytest.mark.parametrize("page", readme.CHINESE_MANUAL[1:], ids=lambda path: path.name)
+def test_a_chinese_page_links_to_its_english_one_and_else_to_chinese_pages(page: Path) -> None:
+    targets = [target for target, _ in LINK.findall(page.read_text(encoding="utf-8"))]
+    translated = {f"../{other.name}" for other in readme.CHINESE_MANUAL[1:]}
+    assert translated & set(targets) == {f"../{page.name}"}
+
+
+def test_the_diff_beside_ddp_is_in_the_two_examples() -> None:
+    text = (ROOT / "docs" / "from-ddp.md").read_text(encoding="utf-8")
+    (diff,) = readme.blocks(text, "diff")
+    for sign, name in (("-", "mlp_ddp.py"), ("+", "mlp.py")):
+        shown = "".join(f"{line[1:]}\n" for line in diff.splitlines() if line.startswith(sign))
+        assert shown in (ROOT / "examples" / name).read_text(encoding="utf-8"), name

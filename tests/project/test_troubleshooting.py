@@ -1,0 +1,50 @@
+"""The pages about messages, in English and Chinese, quote messages as the package prints them."""
+
+from __future__ import annotations
+
+import ast
+import re
+from functools import cache
+
+import pytest
+
+from tests.support import readme
+
+_TABLE = re.compile(r"^\| (?:The message contains|消息) \|.*\n\|[-|]+\|\n((?:\|.*\n)+)", re.MULTILINE)
+
+
+def quoted(page: str) -> list[str]:
+    """Returns the messages in the first column of the page's tables."""
+    text = (readme.ROOT / "docs" / page).read_text(encoding="utf-8")
+    return [row.split("`")[1] for table in _TABLE.findall(text) for row in table.splitlines()]
+
+
+QUOTED, QUOTED_IN_CHINESE = quoted("troubleshooting.md"), quoted("zh/troubleshooting.md")
+
+
+@cache
+def texts() -> list[str]:
+    """Every string in the package's source, with ``...`` for what is filled in."""
+    found = []
+    for path in sorted((readme.ROOT / "paceline").rglob("*.py")):
+        nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+        docstrings = {id(node.value) for node in nodes if isinstance(node, ast.Expr)}
+        for node in nodes:
+            if isinstance(node, ast.JoinedStr):
+                parts = [part.value if isinstance(part, ast.Constant) else "..." for part in node.values]
+                found.append("".join(map(str, parts)))
+            elif isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in docstrings:
+                found.append(node.value)
+    return found
+
+
+def test_both_pages_quote_messages_once() -> None:
+    assert QUOTED
+    assert QUOTED_IN_CHINESE
+    for page in (QUOTED, QUOTED_IN_CHINESE):
+        assert len(set(page)) == len(page)
+
+
+@pytest.mark.parametrize("message", sorted({*QUOTED, *QUOTED_IN_CHINESE}))
+def test_a_quoted_message_is_one_of_the_packages(message: str) -> None:
+    assert any(message in text for text in texts())

@@ -1,0 +1,129 @@
+"""Kill processes of real jobs for long: ``python -m tests.soak.workers KILLS [--pace PACE]``, as ``make soak`` does.
+
+At every pace jobs run one after the other, each with several kills at random moments, until so many workers have died
+there, and so many servers where there are any. Where the launcher dies, the job is resumed from its last checkpoint.
+Every sample must have counted exactly once an epoch in every job. Where there are servers, they come and leave
+meanwhile. The last line of each pace is its sum.
+
+Then KILLS jobs run with ``--batches-per-step`` (alone: ``--pace hash``), disturbed at random as in ``hashes.py``. Each
+must end with the hash of one undisturbed worker.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import signal
+import sys
+import tempfile
+import time
+from collections import Counter
+from pathlib import Path
+
+from tests.support.processes import hashes, kills
+from tests.support.processes.runner import Runner
+
+WAYS = (
+    "--pace sync",
+    "--pace sync --servers 2 --max-servers 4",
+    "--pace sync --assign lease",
+    "--pace quorum:2",
+    "--pace bounded:1",
+    "--pace async",
+    "--pace bounded:1 --servers 1 --max-servers 4",
+    "--pace async --servers 2 --max-servers 4",
+)
+SAMPLES, EPOCHS, KILLS_A_JOB = 2000, 4, 8
+ENOUGH = 10  # so many wrong jobs of one way need no more
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("kills", type=int)
+    parser.add_argument("--pace", help="only ways that begin so")
+    parser.add_argument("--first", type=int, default=0, help="the seed of the first job with --batches-per-step")
+    given = parser.parse_args()
+    bad = 0
+    for way in WAYS:
+        if given.pace is not None and not way.startswith(f"--pace {given.pace}"):
+            continue
+        died: Counter[str] = Counter()
+        roles = ("worker", "server") if "--servers" in way else ("worker",)
+        jobs = wrong = 0
+        begun_s = time.monotonic()
+        while any(died[role] < given.kills for role in roles) and wrong < ENOUGH:
+            jobs += 1
+            found, deaths = one(way, seed=jobs)
+            died += deaths
+            if found:
+                wrong += 1
+                print(f"  {way}: job {jobs}: {found}", flush=True)
+        bad += wrong
+        took_s = time.monotonic() - begun_s
+        killed = ", ".join(f"{died[role]} {role}s" for role in (*roles, "launcher"))
+        print(f"{way}: {killed} killed in {jobs} jobs, {wrong} wrong, {took_s:.0f} s", flush=True)
+    if given.pace in (None, "hash"):
+        bad += compare_hashes(range(given.first, given.first + given.kills))
+    return 1 if bad else 0
+
+
+def compare_hashes(seeds: range) -> int:
+    """Returns how many of the jobs with these seeds fail, or end with another hash than an undisturbed one."""
+    right: dict[hashes.Disturbed, set[str]] = {}
+    total, wrong, begun_s = Counter[str](), 0, time.monotonic()
+    for seed in seeds:
+        way = hashes.Disturbed.drawn(seed)
+        with tempfile.TemporaryDirectory() as folder:
+            if way.undisturbed not in right:
+                right[way.undisturbed], _ = hashes.train(Path(folder, "undisturbed"), way.undisturbed)
+            try:
+                found, happened = hashes.train(Path(folder), way)
+                fault = "" if found == right[way.undisturbed] or happened["told"] else "another hash"
+                total += happened
+            except AssertionError as error:
+                fault = str(error)[-2000:]
+        if fault:
+            wrong += 1
+            print(f"  {way}: {fault}", flush=True)
+    print(
+        f"--batches-per-step: {total['died']} processes killed, {total['join']} added, {total['resumed']} resumes in "
+        f"{len(seeds)} jobs, {wrong} wrong, {total['told']} warned that they may be, {time.monotonic() - begun_s:.0f} s"
+    )
+    return wrong
+
+
+def one(way: str, seed: int) -> tuple[str, Counter[str]]:
+    """What is wrong with a job, if anything; how many of its processes died, by role."""
+    with tempfile.TemporaryDirectory() as folder:
+        runner = Runner(Path(folder))
+        try:
+            given = ["--workers", "3", "--checkpoint-every", "50", *way.split()]
+            launchers = 0
+            ended = kills.run(
+                runner,
+                *given,
+                samples=SAMPLES,
+                epochs=EPOCHS,
+                kills=KILLS_A_JOB,
+                chance=0.02,
+                seed=seed,
+                launcher=True,
+                wishes="--servers" in way,
+            )
+            while ended.code == -signal.SIGKILL:
+                launchers += 1
+                ended = runner.paceline("resume", "--json", str(ended.directory))
+            deaths = Counter(str(event["role"]) for event in ended.events if event.get("kind") == "died")
+            deaths["launcher"] = launchers
+            if ended.code:
+                return f"exit {ended.code}: {ended.err[-2000:]}", deaths
+            counts = json.loads((ended.directory / "counts.json").read_text())
+            return "" if counts == [EPOCHS] * SAMPLES else f"{sum(c != EPOCHS for c in counts)} counts are off", deaths
+        except AssertionError as error:
+            return str(error)[-2000:], Counter()
+        finally:
+            runner.close()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,152 @@
+"""Claims about workers in actors of Ray, on a cluster of several nodes, which are processes of this machine."""
+
+from __future__ import annotations
+
+import json
+import os
+from typing import Any
+
+import pytest
+
+from tests.support.hosts.ray_nodes import COUNT, a_third_worker_joins, node
+from tests.support.hosts.scripts import TRAIN
+from tests.support.hosts.stage_scripts import KILLING, parameters
+from tests.support.processes.kills import COUNTING, FOREVER
+from tests.support.processes.runner import Runner
+
+pytestmark = pytest.mark.timeout(300)  # raylets, and two processes that import torch
+HEAD_CPUS = 1  # room for one worker
+
+
+SHOWN = """
+import os
+
+import paceline
+
+run = paceline.init()
+with open(f"gpus-{run.rank}", "w") as file:
+    file.write(f"{os.environ['CUDA_VISIBLE_DEVICES']} {hash('a label')}")
+"""
+
+REFUSED = """
+import sys
+
+import paceline
+
+run = paceline.init()
+print("I am", run.rank, flush=True)
+sys.exit(3)
+"""
+
+
+# Each process leaves word of its node.
+SPREAD = TRAIN.replace("sys.argv[1]", '"parameters.json"').replace(
+    "run = paceline.init()",
+    "run = paceline.init()\nimport os\nopen('node-' + os.environ.get('RAY_RAYLET_PID', 'none'), 'w').close()",
+)
+
+
+@pytest.mark.slow
+def test_one_of_three_nodes_is_lost_and_another_comes_and_each_sample_counts_once(runner: Runner, cluster: Any) -> None:
+    runner.write("counting.py", COUNTING)
+    runner.write("count.py", COUNT)
+    os.mkfifo(runner.folder / "gone")
+    lost, _ = [cluster.add_node(**node(1)) for _ in range(2)]
+    running = runner.start_run("count.py", "--engine", "ray", "--ray-address", cluster.address, "--workers", "3")
+    with open(runner.folder / "gone", "r+b", buffering=0) as pipe:
+        running.until("it trains")
+        cluster.remove_node(lost, allow_graceful=False)
+        running.until("is lost")  # its processes outlive their node for a moment
+        pipe.write(bytes(9))  # one for each process that comes there, now or later
+        cluster.add_node(**node(1))
+        ended = running.end()
+    assert ended.code == 0, ended.err
+    assert json.loads((runner.folder / "counts.json").read_text()) == [3.0] * 64
+    assert (ended.answer["status"], ended.answer["workers"]) == ("done", 3)
+    assert "all is counted\n" in ended.out
+    schedules = [json.loads((runner.folder / f"schedule-{rank}.json").read_text()) for rank in range(3)]
+    # Passes of 6 steps and of 5; the newcomer's was another's when it joined, which may have been further.
+    assert sum(steps in (15, 18) for steps in schedules) >= 2, schedules
+
+
+@pytest.mark.long
+def test_a_node_that_comes_is_used_until_control_c_ends_all(runner: Runner, cluster: Any) -> None:
+    runner.write("counting.py", COUNTING)
+    runner.write("forever.py", FOREVER)
+    cluster.add_node(**node(1))
+    options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "2", "--max-workers", "3")
+    running = runner.start_run("forever.py", *options, "--pace", "bounded:2")
+    running.until("it trains")
+    a_third_worker_joins(running, cluster)
+
+
+@pytest.mark.long
+def test_a_script_that_exits_ends_the_run_in_words(runner: Runner, cluster: Any) -> None:
+    runner.write("refused.py", REFUSED)
+    options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "1")
+    ended = runner.start_run("refused.py", *options).end()
+    assert ended.code == 1
+    assert "worker 0: the script exited with 3" in ended.error
+    assert "I am 0\n" in ended.out
+
+
+@pytest.mark.long
+def test_workers_that_ask_for_gpus_have_their_own_and_sets_of_strings_have_one_order(
+    runner: Runner, cluster: Any
+) -> None:
+    runner.write("shown.py", SHOWN)
+    cluster.add_node(**node(2), num_gpus=2)
+    options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "2", "--gpus", "1")
+    ended = runner.start_run("shown.py", *options).end()
+    assert ended.code == 0, ended.err
+    gpus, hashes = zip(*((runner.folder / f"gpus-{rank}").read_text().split() for rank in range(2)), strict=True)
+    assert set(gpus) == {"0", "1"}
+    assert len(set(hashes)) == 1
+
+
+@pytest.mark.long
+def test_what_is_left_goes_on_with_fewer_workers_until_a_node_comes(runner: Runner, cluster: Any) -> None:
+    """The lost node had a server: all go back to the newest checkpoint, of which there is room for two."""
+    runner.write("counting.py", COUNTING)
+    runner.write("forever.py", FOREVER)
+    lost, _ = [cluster.add_node(**node(1)) for _ in range(2)]
+    options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "3", "--servers", "3")
+    running = runner.start_run("forever.py", *options, "--min-workers", "2", "--checkpoint-every", "9")
+    running.until(" saved in ")
+    cluster.remove_node(lost, allow_graceful=False)
+    running.until("the run continues from step")
+    running.until("with 2 workers")
+    a_third_worker_joins(running, cluster)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("workers", [1, 2])
+def test_a_model_whose_layers_several_nodes_have_trains_as_in_one_process(
+    workers: int, runner: Runner, cluster: Any
+) -> None:
+    runner.write("train.py", SPREAD)
+    cluster.add_node(**node(2 * workers - 1))
+    options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", str(workers))
+    ended = runner.start_run("train.py", *options, "--layout", "pipeline:2").end()
+    assert ended.code == 0, ended.err
+    assert (ended.answer["status"], ended.answer["workers"], ended.answer["steps"]) == ("done", workers, 24)
+    assert len([*runner.folder.glob("node-*")]) == 2
+    spread = parameters(runner)
+    runner.python("train.py")
+    for a, b in zip(spread, parameters(runner), strict=True):
+        assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
+
+
+@pytest.mark.long
+def test_a_run_that_loses_a_stage_returns_to_its_checkpoint_by_itself(runner: Runner, cluster: Any) -> None:
+    runner.write("train.py", KILLING)
+    cluster.add_node(**node(1))
+    options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "1", "--layout", "pipeline:2")
+    ended = runner.start_run("train.py", *options, "--checkpoint-every", "5").end()
+    assert ended.code == 0, ended.err
+    assert "stage 1 of worker 0 was lost" in ended.err
+    assert "the run continues from step 10, with 1 worker" in ended.err
+    spread = parameters(runner)
+    runner.python("train.py")  # alone it kills nothing any more
+    for a, b in zip(spread, parameters(runner), strict=True):
+        assert a == pytest.approx(b, rel=1e-12, abs=1e-12)

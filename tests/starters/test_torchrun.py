@@ -1,0 +1,292 @@
+"""Claims about workers that torchrun has started, on one host: that they train as paceline's own, and how they end."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+
+import pytest
+
+from tests.support.hosts.scripts import COUNT, FOREVER, TRAIN, counts
+from tests.support.processes import standing
+from tests.support.processes.kills import COUNTING
+from tests.support.processes.left_out_script import SCRIPT as LEAVING_OUT
+from tests.support.processes.runner import Runner, Running
+from tests.support.processes.training import TRAINING, numbers
+
+pytestmark = pytest.mark.timeout(300)  # five processes import torch, one after the other
+
+
+# Trains forever, on batches that other processes load.
+LOADING = """
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+import paceline
+
+run = paceline.init()
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+loader = DataLoader(TensorDataset(torch.ones(100_000, 4)), num_workers=1)
+model, optimizer, loader = run.wrap(model, optimizer, loader)
+for _ in range(10**9):
+    for step, (inputs,) in enumerate(loader):
+        optimizer.zero_grad()
+        model(inputs).square().mean().backward()
+        optimizer.step()
+        if step == 3 and run.rank == 0:
+            print("it trains", flush=True)
+"""
+
+
+def torchrun(runner: Runner, *arguments: str, **variables: str) -> Running:
+    """``torchrun --standalone --nproc-per-node 2 ARGUMENTS``."""
+    return runner.start("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", *arguments, **variables)
+
+
+def two_ranks() -> dict[str, str]:
+    """What is in the environment of both."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = str(free.getsockname()[1])
+    return {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
+
+
+def by_hand(runner: Runner, script: str, *arguments: str, **variables: str) -> list[Running]:
+    """The same without an agent, which would end all processes of its host as soon as one of them has died."""
+    variables = two_ranks() | variables
+    return [runner.start(script, *arguments, RANK=str(rank), **variables) for rank in range(2)]
+
+
+@pytest.mark.slow
+@pytest.mark.no_fork_server
+def test_two_workers_of_torchrun_are_one_process_on_the_whole_batch(runner: Runner) -> None:
+    runner.write("train.py", TRAIN)
+    ended = torchrun(runner, "train.py", "two.json").end()
+    assert ended.code == 0, ended.err
+    assert "paceline: worker" not in ended.err  # nobody was told to stop, or has lost the coordinator
+    runner.python("train.py", "one.json")
+    two, one = (json.loads((runner.folder / name).read_text()) for name in ("two.json", "one.json"))
+    for a, b in zip(two, one, strict=True):
+        assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
+    assert (ended.summary["status"], ended.summary["workers"], ended.summary["steps"]) == ("done", 2, 24)
+    assert ended.summary["bytes_sent"] == 0  # on one host nothing travels
+
+
+@pytest.mark.long
+def test_one_process_of_torchrun_has_options_and_checkpoints(runner: Runner) -> None:
+    runner.write("train.py", TRAIN)
+    command = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "1", "train.py", "resumed.json")
+    ended = runner.start(*command, PACELINE_STEPS="5", PACELINE_CHECKPOINT_EVERY="5").end()
+    assert ended.code == 0, ended.err
+    assert (ended.summary["status"], ended.summary["workers"], ended.summary["steps"]) == ("done", 1, 5)
+    assert runner.start(*command, PACELINE_RESUME="last", PACELINE_STEPS="24").end().code == 0
+    runner.python("train.py", "one.json")
+    resumed, one = (json.loads((runner.folder / name).read_text()) for name in ("resumed.json", "one.json"))
+    for a, b in zip(resumed, one, strict=True):
+        assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("workers", [1, 2])
+def test_a_model_whose_layers_two_ranks_have_trains_as_in_one_process(workers: int, runner: Runner) -> None:
+    runner.write("train.py", TRAIN)
+    ranks = ["--standalone", "--nproc-per-node", str(2 * workers)]
+    ended = runner.start(
+        "-m", "torch.distributed.run", *ranks, "train.py", "a.json", PACELINE_LAYOUT="pipeline:2:4"
+    ).end()
+    assert ended.code == 0, ended.err
+    runner.python("train.py", "one.json")
+    spread, one = (json.loads((runner.folder / name).read_text()) for name in ("a.json", "one.json"))
+    for a, b in zip(spread, one, strict=True):
+        assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
+    assert (ended.summary["status"], ended.summary["workers"], ended.summary["steps"]) == ("done", workers, 24)
+
+
+@pytest.mark.long
+def test_a_model_over_two_ranks_continues_in_the_midst_of_its_first_epoch(runner: Runner) -> None:
+    killed = TRAIN.replace("import json", "import json, os", 1).replace(
+        "        schedule.step()",
+        "        schedule.step()\n        if run.step == 7:\n            os.kill(os.getpid(), 9)",
+    )
+    variables = {"PACELINE_LAYOUT": "pipeline:2", "PACELINE_CHECKPOINT_EVERY": "5"}
+    command = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "train.py", "a.json")
+    runner.write("train.py", killed)
+    assert runner.start(*command, **variables).end().code != 0
+    runner.write("train.py", TRAIN)
+    ended = runner.start(*command, PACELINE_RESUME="last", **variables).end()
+    assert ended.code == 0, ended.err
+    runner.python("train.py", "one.json")
+    spread, one = (json.loads((runner.folder / name).read_text()) for name in ("a.json", "one.json"))
+    for a, b in zip(spread, one, strict=True):
+        assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
+
+
+@pytest.mark.long
+def test_what_is_left_out_is_told(runner: Runner) -> None:
+    runner.write("train.py", LEAVING_OUT)
+    ended = torchrun(runner, "train.py", "optimizer,all").end()
+    assert ended.code == 0, ended.err
+    (told,) = [event["text"] for event in ended.events if event.get("kind") == "alarm"]
+    assert told.startswith("warning: no data loader is wrapped")
+    ended = torchrun(runner, "train.py", "loader", PACELINE_RUN_DIR="others").end()
+    assert ended.code == 0, ended.err
+    assert (
+        "warning: an optimizer is not wrapped, so each worker trained its own copy of weight and 1 more parameter"
+        in ended.out
+    )
+
+
+@pytest.mark.long
+def test_workers_that_torchrun_starts_again_go_on_where_they_were(runner: Runner) -> None:
+    runner.write("counting.py", COUNTING)
+    runner.write("count.py", COUNT)
+    ended = torchrun(runner, "--max-restarts", "1", "count.py", "die").end()
+    assert ended.code == 0, ended.err
+    assert counts(ended) == [3.0] * 64
+    assert ended.summary["status"] == "done"
+    assert "worker 1 is lost" in ended.out
+    assert ended.out.count("coordinator at 127.0.0.1") == 1  # the coordinator of the processes before them
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("pace", ["sync", "quorum:1", "bounded:1", "async:2"])
+def test_a_worker_that_is_started_again_by_hand_takes_its_place(runner: Runner, pace: str) -> None:
+    runner.write("counting.py", COUNTING)
+    runner.write("count.py", COUNT)
+    variables = two_ranks() | {"PACELINE_PACE": pace}
+    first, second = by_hand(runner, "count.py", "die", **variables)
+    assert second.end().code == -signal.SIGKILL
+    again = runner.start("count.py", "die", RANK="1", **variables)
+    ended = first.end()
+    assert (ended.code, again.end().code) == (0, 0), ended.err
+    assert counts(ended) == [3.0] * 64
+    assert "worker 1 is lost" in ended.out
+
+
+@pytest.mark.long
+def test_a_worker_that_does_nothing_loses_its_place(runner: Runner) -> None:
+    runner.write("counting.py", COUNTING)
+    runner.write("count.py", COUNT)
+    variables = two_ranks() | {"PACELINE_HANG_TIMEOUT": "1"}
+    first, second = by_hand(runner, "count.py", "hang", **variables)
+    assert second.end().code == -signal.SIGKILL  # it had the coordinator's memory in use
+    again = runner.start("count.py", "hang", RANK="1", **variables)
+    ended = first.end()
+    assert (ended.code, again.end().code) == (0, 0), ended.err
+    assert counts(ended) == [3.0] * 64
+    assert re.search(
+        "worker 1 .pid [0-9]*. has done nothing for [1-9][0-9]* s while others wait for it: it is killed", ended.out
+    )
+
+
+@pytest.mark.long
+def test_who_has_coordinator_s_memory_in_use_dies_with_the_process_that_guards_it(runner: Runner) -> None:
+    runner.write("counting.py", COUNTING)
+    runner.write("count.py", COUNT)
+    variables = two_ranks()
+    first, second = by_hand(runner, "count.py", "guard", **variables)
+    assert second.end().code == -signal.SIGKILL
+    again = runner.start("count.py", "guard", RANK="1", **variables)
+    ended = first.end()
+    assert (ended.code, again.end().code) == (0, 0), ended.err
+    assert counts(ended) == [3.0] * 64
+
+
+@pytest.mark.long
+def test_a_killed_worker_ends_the_run_with_exit_code_5(runner: Runner) -> None:
+    runner.write("counting.py", COUNTING)
+    runner.write("count.py", COUNT)
+    ended = torchrun(runner, "count.py", "die").end()
+    assert ended.code != 0
+    assert (ended.summary["status"], ended.summary["exit_code"]) == ("failed", 5)
+    assert "is lost" in ended.summary["reason"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("pace", ["sync", "bounded:2"])
+def test_the_others_go_on_where_that_many_are_enough(runner: Runner, pace: str) -> None:
+    """At sync batches are dealt by number: what the lost one had left of its part of the epoch is dealt anew."""
+    runner.write("counting.py", COUNTING)
+    runner.write("count.py", COUNT)
+    variables = {"PACELINE_MIN_WORKERS": "1", "PACELINE_PACE": pace, "PACELINE_RETURN_TIMEOUT": "1"}
+    first, second = by_hand(runner, "count.py", "die", **variables)
+    assert second.end().code == -signal.SIGKILL
+    ended = first.end()
+    assert ended.code == 0, ended.err
+    assert ended.summary["pace"] == pace
+    assert counts(ended) == [3.0] * 64
+    assert "worker 1 did not reconnect within 1 s; the other goes on without it" in ended.out
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_run_is_saved_though_its_loaders_get_the_signal_too(number: signal.Signals, runner: Runner) -> None:
+    runner.write("loading.py", LOADING)
+    running = torchrun(runner, "loading.py")
+    running.until("it trains")
+    running.signal(number)
+    ended = running.end()
+    assert ended.code != 0
+    assert ended.summary["status"] == "interrupted"
+    assert [event["text"] for event in ended.events if event.get("kind") == "checkpoint"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("goes_on", "restarts"), [(False, 0), (True, 0), (True, 1)])
+def test_a_termination_is_saved_and_the_run_goes_on_from_there(goes_on: bool, restarts: int, runner: Runner) -> None:
+    """As of a job that SLURM or Kubernetes takes from its hosts: torchrun hears it, and tells its processes. Where it
+    may restart it tells them the same to do so."""
+    stands = "run.is_main and (epoch, steps) == (1, 3) and stand(1)"
+    runner.write("counting.py", COUNTING)
+    runner.write(
+        "count.py", f"from standing import stand\n{COUNT}".replace("mark(counts", f"{stands}\n        mark(counts")
+    )
+    standing.prepare(runner, [1])
+    running = torchrun(runner, "--max-restarts", str(restarts), "count.py")
+    with standing.at(runner, running, 1) as events:
+        running.signal(signal.SIGTERM)
+        events.until("stopping after this step")
+        for pid in running.others():  # SLURM tells every process
+            os.kill(pid, signal.SIGTERM)
+    ended = running.end()
+    assert ended.code != 0
+    assert (ended.summary["status"], ended.summary["exit_code"]) == ("interrupted", 130)
+    assert [event["text"] for event in ended.events if event.get("kind") == "checkpoint"]
+    if goes_on:
+        again = torchrun(runner, "count.py", PACELINE_RESUME="last").end()
+        assert again.code == 0, again.err
+        assert counts(again) == [3.0] * 64
+
+
+@pytest.mark.long
+def test_what_coordinator_refuses_ends_all(runner: Runner) -> None:
+    runner.write("forever.py", FOREVER)
+    first, second = by_hand(runner, "forever.py", PACELINE_PACE="fast")
+    ended, theirs = first.end(), second.end()
+    assert (ended.code, theirs.code) == (1, 1)
+    assert "unknown pace 'fast'" in ended.err
+    assert "rank 0 could not start the run: the run's coordinator ended with exit code 2" in theirs.err
+
+
+@pytest.mark.long
+def test_a_run_that_is_resumed_goes_on_to_the_bit(runner: Runner) -> None:
+    """From the middle of a pass: random numbers, buffers and what the script keeps are those of either process."""
+    standing.prepare(runner, [])
+    runner.write("train.py", TRAINING)
+    arguments = ("train.py", "3", "0")
+    for running in by_hand(runner, *arguments, PACELINE_CHECKPOINT_EVERY="5", PACELINE_KEEP="9"):
+        ended = running.end()
+        assert ended.code == 0, ended.err
+    expected = numbers(ended)
+    (ended.directory / "numbers.json").unlink()
+    for late in sorted((ended.directory / "checkpoints").iterdir())[3:]:
+        shutil.rmtree(late)
+    # By its name: ``last`` begins a new run where the newest is done.
+    coordinator, other = by_hand(runner, *arguments, PACELINE_RESUME=ended.directory.name, PACELINE_JSON="1")
+    told = coordinator.end()
+    assert (told.code, other.end().code) == (0, 0), told.err
+    assert "continues after step 15" in told.err
+    assert numbers(told) == expected

@@ -1,0 +1,219 @@
+"""Machines for ``paceline run --hosts`` that can be lost: each is a network namespace with an SSH server and a disk of
+its own. Only the first has SSH keys. They train a model that counts how often each sample was trained on."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import pairwise
+from pathlib import Path
+
+from paceline.memory.system_calls import pidfd_open
+from tests.support.hosts.namespaces import Host, some_hosts
+from tests.support.hosts.ssh_server import processes_on, ssh_server, trust
+from tests.support.processes.runner import Runner, Running, await_death
+
+WAIT_S = 150.0
+# Adam without averages moves each parameter that has a gradient by 1, however many workers share the step. The script
+# ends after the epoch in which the file ``end`` appears: all workers learn that through a parameter.
+COUNTS = """
+import itertools, json, os, sys, time
+import torch, paceline
+
+SAMPLES, board = 600, sys.argv[1].removeprefix("at:")
+run = paceline.init()
+model = torch.nn.ParameterDict({"counts": torch.zeros(SAMPLES), "end": torch.zeros(1)})
+optimizer = torch.optim.Adam(model.parameters(), lr=1.0, betas=(0.0, 0.0), eps=1e-20)
+loader = torch.utils.data.DataLoader(torch.arange(SAMPLES), batch_size=4, shuffle=True)
+model, optimizer, loader = run.wrap(model, optimizer, loader)
+schedule, kept = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0), run.keep(steps=0)
+steps = open(f"{board}/steps-{open('machine').read()}", "a", buffering=1)
+sums = []
+for epoch in itertools.count(1):
+    for numbers in loader:
+        time.sleep(0.05)  # stands for the computing of a larger model
+        before = model["counts"].sum().item()
+        loss = -model["counts"][numbers].sum() - os.path.exists(f"{board}/end") * model["end"].sum()
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        schedule.step()
+        kept.steps += 1
+        run.log(loss=loss.item())
+        if (now := model["counts"].sum().item()) > before:
+            steps.write(f"{time.time()} {now:.0f}\\n")
+    sums.append(run.sum(model["counts"].sum().item() * run.is_main))
+    if model["end"].item():
+        break
+if run.is_main:
+    counts = sorted(set(model["counts"].detach().round().tolist()))
+    adam = optimizer.state_dict()["state"][0]["step"]
+    own = {"steps": [run.step, int(adam), schedule.last_epoch, kept.steps], "sums": sums}
+    json.dump({"epochs": epoch, "counts": counts} | own, open(f"{board}/result-{open('machine').read()}", "w"))
+"""
+_ON_DISK = 'mount --bind "$0" "$1" && cd "$1" && shift && if [ -n "$UNREAD" ]; then exec >/dev/null; fi && exec "$@"'
+
+
+class Machines:
+    """All machines have their disk at the same path. ``board``: a folder that all share with the test."""
+
+    def __init__(self, hosts: Sequence[Host], folder: Path, runner: Runner, disks: Sequence[Path]) -> None:
+        self.hosts, self.disks, self.board, self._runner = hosts, disks, folder / "board", runner
+        self._path = f"{folder / 'bin'}:{os.environ['PATH']}"
+        self.reads_output = True  # False: the output of commands is dropped, so that it fills no pipe
+
+    def paceline(self, machine: int, *arguments: str) -> Running:
+        place = (*self.hosts[machine].inside, "sh", "-c", _ON_DISK, str(self.disks[machine]), str(self._runner.folder))
+        keys = {"PATH": self._path} if machine == 0 else {}
+        keys["UNREAD"] = "" if self.reads_output else "1"
+        return self._runner.start_in(place, "-m", "paceline", *arguments, **keys)
+
+    def run(self, *options: str, every: str = "3s", each: int = 1) -> Running:
+        """Starts the run on the first machine, with ``each`` workers on every other. Returns when all train, and the
+        standby has a checkpoint if one is due ``every`` few seconds."""
+        names = ",".join(["localhost", *(host.address for host in self.hosts[1:] for _ in range(each))])
+        words = ("--hosts", names, "--checkpoint-every", every, *options, "train.py", f"at:{self.board}")
+        running = self.paceline(0, "run", *words)
+        self.await_steps(*range(len(self.hosts)))
+        if "none" not in options and every.endswith("s"):
+            self.await_copy(1)
+        return running
+
+    # --- faults ---
+
+    def lose(self, machine: int) -> None:
+        """Cuts the power: no other machine is told. ``plug`` boots the machine again."""
+        self.hosts[machine].unplug()
+        self.kill(machine)
+
+    def shut_down(self, machine: int) -> None:
+        """Ends all processes of a machine as systemd does, and then cuts the power."""
+        for pid in self._pids(machine):
+            for number in (signal.SIGTERM, signal.SIGHUP):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, number)
+        self.wait(lambda: not self._pids(machine), "the end of the machine's processes")
+        self.hosts[machine].unplug()
+
+    def kill(self, machine: int) -> None:
+        """Kills all processes of a machine at once, but for its SSH server."""
+        while pids := self._pids(machine):
+            opened = {}
+            for number in (signal.SIGSTOP, signal.SIGKILL):
+                for pid in pids:
+                    with suppress(ProcessLookupError):
+                        opened[pid] = opened.get(pid) or pidfd_open(pid)
+                        os.kill(pid, number)
+            await_death(opened)
+
+    def _pids(self, machine: int) -> list[int]:
+        told = subprocess.check_output(["ip", "netns", "pids", self.hosts[machine].namespace], text=True)
+        found = []
+        for pid in map(int, told.split()):
+            with suppress(OSError):
+                found += [] if b"[listener]" in Path(f"/proc/{pid}/cmdline").read_bytes() else [pid]
+        return found
+
+    # --- what the machines do ---
+
+    def steps(self, machine: int) -> list[tuple[float, int]]:
+        """Returns the time of each step of a machine's worker, and how many samples its model had counted then."""
+        path = self.board / f"steps-{machine}"
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []
+        return [(float(at), int(counted)) for at, counted in map(str.split, lines)]
+
+    def repeated(self, machine: int) -> int:
+        """Returns by how many samples the model of a machine's worker has ever gone back."""
+        counted = [counted for _, counted in self.steps(machine)]
+        return max(before - after for before, after in pairwise(counted))
+
+    def events(self, machine: int) -> str:
+        return "".join(path.read_text() for path in self.disks[machine].glob("runs/*/events.jsonl"))
+
+    def coordinator(self, machine: int) -> int | None:
+        """Returns the machine whose coordinator this machine's hand obeys."""
+        names = [path.read_text() for path in self.disks[machine].glob(f"runs/*/hands/{machine}/coordinator")]
+        return next((number for number, host in enumerate(self.hosts) if host.address in names), None)
+
+    def await_steps(self, *machines: int, count: int = 10) -> None:
+        before = {machine: len(self.steps(machine)) for machine in machines}
+        self.wait(lambda: all(len(self.steps(one)) >= before[one] + count for one in machines), f"steps of {machines}")
+
+    def await_coordinator(self, leader: int, *others: int) -> None:
+        """Waits until these machines train with the coordinator of ``leader``."""
+        machines = (leader, *others)
+        self.wait(lambda: all(self.coordinator(one) == leader for one in machines), f"coordinator {leader}")
+        self.await_steps(*machines)
+
+    def await_copy(self, machine: int) -> None:
+        """Waits until a machine has got another checkpoint."""
+        before = set(self.disks[machine].glob("runs/*/checkpoints/step-*"))
+        self.wait(lambda: bool({*self.disks[machine].glob("runs/*/checkpoints/step-*")} - before), "a copy")
+
+    def await_quiet(self) -> None:
+        self.wait(lambda: not any(map(self._pids, range(len(self.hosts)))), "the end of all processes")
+
+    def finish(self) -> dict:
+        """Lets the script end. Checks that one model has counted each sample once per epoch, and no process is left."""
+        (self.board / "end").touch()
+        self.await_quiet()
+        results = [json.loads(path.read_text()) for path in self.board.glob("result-*")]
+        assert len(results) == 1, self.report()
+        assert results[0]["counts"] == [results[0]["epochs"]], self.report()
+        return results[0]
+
+    def wait(self, is_there: Callable[[], bool], what: str) -> None:
+        until_s = time.monotonic() + WAIT_S
+        while not is_there():
+            assert time.monotonic() < until_s, f"waited in vain for {what}\n{self.report()}"
+            time.sleep(0.1)
+
+    def report(self) -> str:
+        lines = []
+        for machine, host in enumerate(self.hosts):
+            events = [line for line in self.events(machine).splitlines() if '"notice"' in line and "saved" not in line]
+            logs = [path.read_text()[-1500:] for path in self.disks[machine].glob("runs/*/hands/*/*.log")]
+            lines += [f"--- machine {machine}", *events[-15:], *logs, *(one[:100] for one in processes_on(host))]
+        return "\n".join(lines)
+
+
+@contextmanager
+def some_machines(
+    count: int, folder: Path, *, timeout_s: float = 600.0, shares: bool = False, variables: str = ""
+) -> Iterator[Machines]:
+    """``shares``: the machines have one disk, as with a file server. ``variables``: names of those that SSH passes."""
+    for name in ("work", "board", "bin"):
+        (folder / name).mkdir()
+    runner, settings = Runner(folder / "work", timeout_s), ["IdentitiesOnly yes", "IdentityAgent none"]
+    settings += [f"SendEnv {variables}"] if variables else []
+    accepted = f"AcceptEnv {variables}" if variables else ""
+    with some_hosts(count) as hosts, ExitStack() as opened:
+        opened.callback(runner.close)
+        disks = [folder / f"disk-{machine}" for machine in range(count)]
+        for machine, (host, disk) in enumerate(zip(hosts, disks, strict=True)):
+            keys = folder / f"keys-{machine}"
+            disk.mkdir()
+            keys.mkdir()
+            (disk / "train.py").write_text(COUNTS)
+            (disk / "machine").write_text(str(machine))
+            if shares:
+                (folder / "runs").mkdir(exist_ok=True)
+                (disk / "runs").symlink_to(folder / "runs")
+            if machine:
+                opened.enter_context(ssh_server(host, keys, own=runner.folder, settings=accepted, disk=disk))
+                trust(host, keys)
+                settings += [f"Host {host.address}", f"IdentityFile {keys}/user"]
+                settings += [f"UserKnownHostsFile {keys}/known_hosts", "GlobalKnownHostsFile none"]
+        (folder / "ssh_config").write_text("\n".join(settings) + "\n")
+        (folder / "bin" / "ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {folder}/ssh_config "$@"\n')
+        (folder / "bin" / "ssh").chmod(0o755)
+        machines = Machines(hosts, folder, runner, disks)
+        for machine in range(count):
+            opened.callback(machines.kill, machine)
+        yield machines

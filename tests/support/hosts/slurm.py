@@ -1,0 +1,126 @@
+"""A SLURM cluster on one machine: each node is a network namespace with a host name and a disk of its own."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from tests.support.hosts.machines import COUNTS, Machines
+from tests.support.hosts.namespaces import Host, some_hosts
+from tests.support.paths import ROOT
+from tests.support.processes.runner import Runner
+
+PROGRAMS = ("munged", "slurmctld", "slurmd", "sbatch")  # Debian: munge, slurmctld, slurmd, slurm-client
+_CONFIG = """
+ClusterName=test
+SlurmctldHost=node{last}
+SlurmUser=root
+AuthInfo=socket={folder}/munge.socket,cred_expire=10
+StateSaveLocation={folder}/state
+SlurmdSpoolDir={folder}/spool-%n
+SlurmctldPidFile={folder}/slurmctld.pid
+SlurmdPidFile={folder}/%n.pid
+ProctrackType=proctrack/linuxproc
+TaskPlugin=task/none
+MpiDefault=none
+MailProg=/bin/true
+SlurmdParameters=config_overrides
+SlurmdTimeout={silence_s}
+MessageTimeout=5
+SchedulerParameters=sched_interval=2,batch_sched_delay=0
+NodeName=node[0-{workers}] CPUs=1
+PartitionName=all Nodes=ALL Default=YES
+"""
+_ON_NODE = (
+    'hostname "$0" && mount --bind "$1/hosts" /etc/hosts && mount --bind "$2" "$1/work" && cd "$1/work" && shift 2 '
+    '&& exec "$@"'
+)
+
+
+class Nodes(Machines):
+    """Machines without SSH, named node0, node1 and so on. ``names``: the file that resolves their names."""
+
+    def __init__(self, hosts: Sequence[Host], folder: Path) -> None:
+        disks = [folder / f"disk-{node}" for node in range(len(hosts))]
+        super().__init__(hosts, folder, Runner(folder / "work"), disks)
+        self.folder, self.names = folder, folder / "hosts"
+        self._started: list[subprocess.Popen[bytes]] = []
+        self._environment = os.environ | {
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "PYTHONPATH": str(ROOT),
+            "SLURM_CONF": str(folder / "slurm.conf"),
+        }
+
+    def command(self, node: int, *words: str) -> str:
+        """Runs a command on a node, and returns its output."""
+        return subprocess.check_output(self._on(node, words), env=self._environment, text=True)
+
+    def start(self, node: int, *words: str, **variables: str) -> subprocess.Popen[bytes]:
+        """Starts a command on a node. Its output is appended to a file on the node's disk."""
+        with (self.disks[node] / "daemons.log").open("ab") as log:
+            environment = self._environment | variables
+            self._started.append(subprocess.Popen(self._on(node, words), env=environment, stdout=log, stderr=log))
+        return self._started[-1]
+
+    def logs(self, node: int) -> str:
+        return "".join(path.read_text() for path in sorted(self.disks[node].glob("*.log")))
+
+    def report(self) -> str:
+        return "\n".join(f"--- node{node}\n{self.logs(node)[-5000:]}" for node in range(len(self.hosts)))
+
+    def close(self) -> None:
+        for process in self._started:
+            process.kill()
+            process.wait()
+        for node in range(len(self.hosts)):
+            self.kill(node)
+
+    def _on(self, node: int, words: Sequence[str]) -> list[str]:
+        place = (f"node{node}", str(self.folder), str(self.disks[node]))
+        return [*self.hosts[node].inside, "unshare", "--uts", "sh", "-c", _ON_NODE, *place, *words]
+
+
+@contextmanager
+def some_nodes(count: int, folder: Path) -> Iterator[Nodes]:
+    """Each node has ``train.py`` at the same path, on its own disk."""
+    for name in ("work", "board"):
+        (folder / name).mkdir()
+    with some_hosts(count) as hosts, ExitStack() as opened:
+        nodes = Nodes(hosts, folder)
+        opened.callback(nodes.close)
+        lines = [f"{host.address} node{node}\n" for node, host in enumerate(hosts)]
+        nodes.names.write_text("".join(["127.0.0.1 localhost\n", *lines]))
+        for node, disk in enumerate(nodes.disks):
+            disk.mkdir()
+            (disk / "train.py").write_text(COUNTS)
+            (disk / "machine").write_text(str(node))
+        yield nodes
+
+
+def missing() -> str:
+    """Returns why SLURM cannot run here, or an empty string."""
+    return next((f"{program} is not installed" for program in PROGRAMS if shutil.which(program) is None), "")
+
+
+def start_slurm(nodes: Nodes, *, silence_s: int = 20) -> None:
+    """Starts the controller on the last node and slurmd on the others, and waits until these are idle.
+
+    ``silence_s``: SLURM marks a node as down after this time without an answer (300 s by default).
+    """
+    folder, last = nodes.folder, len(nodes.hosts) - 1
+    (folder / "slurm.conf").write_text(_CONFIG.format(folder=folder, last=last, workers=last - 1, silence_s=silence_s))
+    (folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # unused; version 2 would need systemd
+    (folder / "munge.key").touch(0o600)
+    (folder / "munge.key").write_bytes(os.urandom(128))
+    files = [f"--{name}-file={folder}/munge.{name}" for name in ("key", "pid", "seed")]
+    nodes.start(last, "munged", "--foreground", "--force", f"--socket={folder}/munge.socket", *files)
+    nodes.wait((folder / "munge.socket").exists, "munged")
+    nodes.start(last, "slurmctld", "-D")
+    for node in range(last):
+        nodes.start(node, "slurmd", "-D")
+    nodes.wait(lambda: nodes.command(last, "sinfo", "-h", "-o", "%D %t") == f"{last} idle\n", "idle nodes")

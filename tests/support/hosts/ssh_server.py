@@ -1,0 +1,105 @@
+"""An SSH server on a host of ``namespaces.py``, with keys and settings of its own; this machine's are not touched."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.support.hosts.namespaces import Host
+
+SERVER = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
+
+# ``ip netns exec`` has given the server mounts of its own. It wants a folder in /run, which may be missing here.
+_START = """
+mount -t tmpfs none /run && mkdir /run/sshd && mkdir -p "$2" &&
+if [ -z "$4" ]; then mount -t tmpfs none "$2"; else mount --bind "$4" "$2"; fi &&
+{ [ -z "$3" ] || mount --bind "$3" /etc/passwd; } && exec "$0" -D -e -f "$1"
+"""
+FRIEND = "friend"  # a user whom only the second host has
+_FRIEND_ID = 4242
+
+
+@contextmanager
+def home_of_friend() -> Iterator[Path]:
+    """Yields a home that belongs to the second host's own user, who cannot read the files of this one."""
+    with tempfile.TemporaryDirectory(prefix="home of a friend, ") as name:
+        os.chown(name, _FRIEND_ID, _FRIEND_ID)
+        yield Path(name)
+
+
+@contextmanager
+def ssh_server(
+    host: Host, folder: Path, own: Path, home: Path | None = None, settings: str = "", disk: Path | None = None
+) -> Iterator[str]:
+    """Yields a PATH whose ``ssh`` has a key for ``host``, and knows only the host keys in ``folder/known_hosts``, which
+    is empty at first. ``own``: a folder that ``host`` does not share with this machine, and that is empty there.
+    ``home``: the home of the user FRIEND, who then is the only one to log in. ``settings``: lines of sshd_config.
+    ``disk``: a folder that ``host`` has in place of ``own``."""
+    assert SERVER is not None
+    for name in ("host", "user"):
+        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / name], check=True)
+    (folder / "known_hosts").touch()
+    keys, users = folder / "user.pub", ""
+    if home is not None:
+        keys, users = home / "keys", str(folder / "passwd")
+        shutil.copy(folder / "user.pub", keys)
+        friend = f"{FRIEND}:*:{_FRIEND_ID}:{_FRIEND_ID}::{home}:/bin/sh\n"
+        Path(users).write_text(Path("/etc/passwd").read_text() + friend)
+    (folder / "sshd_config").write_text(f"""\
+ListenAddress {host.address}
+HostKey {folder}/host
+AuthorizedKeysFile "{keys}"
+PidFile none
+StrictModes no
+UsePAM no
+PasswordAuthentication no
+ClientAliveInterval 5
+SetEnv "XDG_CACHE_HOME={folder if home is None else home}/cache"
+{settings}
+""")
+    (folder / "ssh_config").write_text(f"""\
+IdentityFile {folder}/user
+IdentitiesOnly yes
+IdentityAgent none
+UserKnownHostsFile {folder}/known_hosts
+GlobalKnownHostsFile none
+""")
+    (folder / "bin").mkdir()
+    client = folder / "bin" / "ssh"
+    client.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {folder}/ssh_config "$@"\n')
+    client.chmod(0o755)
+    command = [*host.inside, "sh", "-c", _START, SERVER, str(folder / "sshd_config"), str(own), users, str(disk or "")]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
+        assert server.stderr is not None
+        try:
+            told = ""
+            while "Server listening" not in told:
+                line = server.stderr.readline()
+                assert line, told
+                told += line
+            yield f"{folder}/bin:{os.environ['PATH']}"
+        finally:
+            server.terminate()
+
+
+def trust(host: Host, folder: Path) -> None:
+    """Does what a user does who has compared the host's key."""
+    key = (folder / "host.pub").read_text()
+    (folder / "known_hosts").write_text(f"{host.address} {key}")
+
+
+def processes_on(host: Host) -> list[str]:
+    """Returns the command lines of all processes on a host."""
+    pids = subprocess.run(["ip", "netns", "pids", host.namespace], check=True, capture_output=True, text=True).stdout
+    found = []
+    for pid in pids.split():
+        try:
+            found.append(Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode())
+        except OSError:
+            continue
+    return found

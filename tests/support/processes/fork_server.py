@@ -1,0 +1,247 @@
+"""Starts Python programs as forks of a process that has imported torch and paceline. The imports take two seconds of
+CPU time, a fork a twentieth of a second.
+
+``install`` makes ``subprocess.Popen`` do so. The fork is a child of the caller, with the descriptors, environment,
+session and command line that ``exec`` would give it, so signals, ``wait`` and ``PR_SET_PDEATHSIG`` work as usual. It
+gets a fork server of its own, which is why the zygote of ``paceline run`` and the workers of torchrun are forks, too.
+
+A new interpreter is started wherever a fork would differ from it: for ``python -c``, which is how tests ask for one;
+for other interpreter options; if a variable that is read during start-up has another value; and if the caller's
+limits, namespaces or signal dispositions have changed. A test that is marked ``no_fork_server`` gets no forks at all.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import importlib
+import inspect
+import json
+import os
+import resource
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, NoReturn
+
+from paceline.engine.process.kernel_attributes import die_with
+from paceline.memory.system_calls import libc
+from tests.support.processes import forked_program
+
+_PRELOADED = ("paceline.cli.main", "paceline.cli.run", "paceline.run.roles", "matplotlib.backends.backend_agg")
+_READ_AT_START = ("PYTHON", "LD_", "MALLOC_", "LANG", "LC_", "TZ", "MKL_", "ATEN_", "TORCH_", "CUDA_", "MPL")
+_SET_IN_FORKS = ("PYTHONHASHSEED", "PYTHONUNBUFFERED", "TORCH_NCCL_")
+_HASH_SEED = "0"  # what a run with the default --seed gives its workers
+_ROOM_BYTES = 1 << 16  # for a request, and for a fork's command line and environment in /proc
+_PR_SET_CHILD_SUBREAPER, _CLONE_NEWNET = 36, 0x40000000
+_exec_child = subprocess.Popen._execute_child  # private; its arguments are the same in CPython 3.11 to 3.14
+
+
+@dataclass(frozen=True)
+class Request:
+    """``descriptors``: the numbers that the descriptors sent with the request get in the fork. ``group``: the process
+    group to join; None starts a new session. ``network``: the name of a network namespace to enter, or ""."""
+
+    command: list[str]
+    environment: dict[str, str]
+    folder: str
+    descriptors: list[int]
+    group: int | None
+    network: str
+
+
+class ForkServer:
+    """The caller's end of the connection to its child process that makes the forks."""
+
+    def __init__(self, connection: socket.socket, variables: Mapping[str, str]) -> None:
+        self._connection, self._lock = connection, threading.Lock()
+        self._variables, self._inherited = _read_at_start(variables), _inherited_state()
+
+    def can_start(self, environment: Mapping[str, str]) -> bool:
+        has_same_hashes = environment.get("PYTHONHASHSEED", _HASH_SEED) == _HASH_SEED
+        has_same_variables = _read_at_start(environment) == self._variables and "OMP_NUM_THREADS" in environment
+        return has_same_hashes and has_same_variables and _inherited_state() == self._inherited
+
+    def fork(self, request: Request, descriptors: Sequence[int]) -> int:
+        """Returns the ID of the new process. Its parent exits at once, so this process adopts it as a subreaper."""
+        with self._lock:
+            libc().prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+            try:
+                socket.send_fds(self._connection, [json.dumps(asdict(request)).encode()], descriptors)
+                answer = self._connection.recv(32)
+            finally:
+                libc().prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+        assert answer, "the fork server has died; pytest --no-fork-server shows why"
+        return int(answer)
+
+
+_server: ForkServer | None = None
+_start_variables: dict[str, str] = {}
+
+
+def install() -> None:
+    """Makes ``subprocess.Popen`` fork. The server starts with the first program, in the environment of this moment."""
+    _start_variables.update(os.environ)
+    subprocess.Popen._execute_child = _execute_child
+
+
+@contextmanager
+def bypassed() -> Iterator[None]:
+    before, subprocess.Popen._execute_child = subprocess.Popen._execute_child, _exec_child
+    try:
+        yield
+    finally:
+        subprocess.Popen._execute_child = before
+
+
+def _execute_child(process: subprocess.Popen[Any], *arguments: Any) -> None:
+    global _server
+    given = inspect.signature(_exec_child).bind(process, *arguments).arguments
+    request = _request_for(given)
+    if request is not None and _server is None and threading.current_thread() is threading.main_thread():
+        _server = _start_server()
+    if request is None or _server is None or not _server.can_start(request.environment):
+        return _exec_child(process, *arguments)
+    streams = [given[name] for name in ("p2cread", "c2pwrite", "errwrite")]
+    descriptors = [number if stream == -1 else stream for number, stream in enumerate(streams)]
+    process.pid = _server.fork(request, [*descriptors, *given["pass_fds"]])
+    process._child_created = True
+    pipes = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
+    process._close_pipe_fds(*(given[name] for name in pipes))
+
+
+def _request_for(given: Mapping[str, Any]) -> Request | None:
+    """Translates the arguments of ``Popen``. Returns None if they ask for something that a fork cannot do."""
+    unusual = ("executable", "preexec_fn", "shell", "gid", "gids", "uid")
+    if any(given[name] for name in unusual) or given["umask"] != -1 or given["process_group"] != -1:
+        return None
+    if not given["close_fds"] or not isinstance(given["args"], list | tuple):
+        return None
+    command, network = [os.fsdecode(word) for word in given["args"]], ""
+    if command[:3] == ["ip", "netns", "exec"]:
+        network, command = command[3], command[4:]
+    words = [word for word in command[1:4] if word != "-u"]
+    is_program = words[:1] == ["-m"] or words[:2] == ["-P", "-c"] or any(word.endswith(".py") for word in words[:1])
+    if command[0] != sys.executable or not is_program:
+        return None
+    variables = os.environ if given["env"] is None else given["env"]
+    environment = {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
+    folder = os.path.abspath(given["cwd"] or ".")
+    if not os.path.isdir(folder) or not os.path.exists(f"/run/netns/{network}" if network else folder):
+        return None
+    group = None if given["start_new_session"] else os.getpgrp()
+    return Request(command, environment, folder, [0, 1, 2, *given["pass_fds"]], group, network)
+
+
+def _read_at_start(variables: Mapping[str, str]) -> dict[str, str]:
+    names = [name for name in variables if name.startswith(_READ_AT_START) and not name.startswith(_SET_IN_FORKS)]
+    return {name: variables[name] for name in names}
+
+
+def _inherited_state() -> object:
+    """Returns what a child inherits from this process, and a fork from the server instead."""
+    lines = Path("/proc/thread-self/status").read_text().splitlines()
+    status = [line for line in lines if line.startswith(("Umask", "Uid", "Gid", "SigBlk", "SigIgn", "Cpus_allowed"))]
+    namespaces = [os.readlink(f"/proc/self/ns/{kind}") for kind in ("mnt", "net", "user", "uts")]
+    limits = [resource.getrlimit(kind) for kind in (resource.RLIMIT_AS, resource.RLIMIT_FSIZE, resource.RLIMIT_NOFILE)]
+    return os.getpid(), os.getsid(0), status, namespaces, limits, Path("/proc/self/cgroup").read_text()
+
+
+def _start_server() -> ForkServer:
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    code = f"from {__name__} import main; main({theirs.fileno()}, {os.getpid()})"
+    room = "x" * _ROOM_BYTES
+    with theirs:
+        process = subprocess.Popen(
+            [sys.executable, "-P", "-c", code, room],
+            env=_start_variables | {"PYTHONHASHSEED": _HASH_SEED, "ROOM": room},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            pass_fds=(theirs.fileno(),),
+            process_group=0,
+        )
+
+    def stop() -> None:
+        if os.getpid() == owner:
+            process.kill()
+            process.wait()  # so that the CPU time of the imports counts as this process's
+        ours.close()
+
+    owner = os.getpid()
+    atexit.register(stop)
+    return ForkServer(ours, _start_variables)
+
+
+# --- in the server and its forks ---
+
+
+def main(descriptor: int, parent: int) -> NoReturn:
+    global _server
+    die_with(parent)
+    _preload()
+    variables, connection = dict(os.environ), socket.socket(fileno=descriptor)
+    while True:
+        request, descriptors = _serve(connection)
+        _enter(request)
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        program = os.getpid()
+        if os.fork():
+            break
+        # The new program's own server, forked before the program can change anything.
+        os.setpgid(0, 0)
+        die_with(program)
+        for number in (*descriptors, connection.detach(), ours.detach()):
+            os.close(number)
+        connection = theirs
+    theirs.close()
+    forked_program.take_identity(request.command, request.environment)
+    connection.send(str(os.getpid()).encode())
+    connection.close()
+    (kept,) = forked_program.place(dict(zip(request.descriptors, descriptors, strict=True)), [ours.detach()])
+    _server = ForkServer(socket.socket(fileno=kept), variables)
+    install()
+    forked_program.run(request.command)
+
+
+def _preload() -> None:
+    gc.disable()
+    from paceline.engine.process import lazy_dynamo
+
+    lazy_dynamo.put_off()
+    for name in _PRELOADED:
+        importlib.import_module(name)
+    gc.freeze()
+    gc.enable()
+
+
+def _serve(connection: socket.socket) -> tuple[Request, list[int]]:
+    """Forks for each request, and returns only in the forks, after the caller has adopted them."""
+    while True:
+        data, descriptors, _, _ = socket.recv_fds(connection, 4 * _ROOM_BYTES, 64)
+        if not data:
+            os._exit(0)
+        adopted, writable = os.pipe()
+        if (middle := os.fork()) == 0:
+            if os.fork():
+                os._exit(0)
+            os.close(writable)
+            os.read(adopted, 1)
+            os.close(adopted)
+            return Request(**json.loads(data)), descriptors
+        os.waitpid(middle, 0)
+        for number in (*descriptors, adopted, writable):
+            os.close(number)
+
+
+def _enter(request: Request) -> None:
+    os.setsid() if request.group is None else os.setpgid(0, request.group)
+    os.chdir(request.folder)
+    if request.network:
+        with open(f"/run/netns/{request.network}") as namespace:
+            assert libc().setns(namespace.fileno(), _CLONE_NEWNET) == 0

@@ -1,0 +1,76 @@
+"""Decides which tests `make test` and CI take at this commit, where they cannot afford all.
+
+Both take a window of a shuffled list, and the commit's hash sets where the window starts. So every test has its turn,
+and one commit always gets the same ones. `make long` runs all that `make test` leaves out.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import subprocess
+from collections.abc import Sequence
+from zlib import crc32
+
+import pytest
+
+from tests.support.paths import ROOT
+
+VARIABLE = "TEST_ROTATION"
+TEST_SHARE = 1 / 8  # of the cases of a test that is ``sampled``, or that trains a whole run
+CI_SAMPLED_SHARE = 1 / 4
+CI_LONG_SHARE = 1 / 40
+_WHOLE_RUNS = ("tests/jobs/", "tests/process/")
+
+
+def rotation() -> int:
+    """Returns the number in TEST_ROTATION, or else one made of the commit's hash. 0 without git."""
+    if given := os.environ.get(VARIABLE):
+        if not given.isdecimal():
+            raise pytest.UsageError(f"{VARIABLE} must be a number, not {given!r}")
+        return int(given)
+    try:
+        commit = subprocess.run(["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=True)
+    except (OSError, subprocess.CalledProcessError):
+        return 0
+    return int(commit.stdout[:5], 16)
+
+
+def window(names: Sequence[str], share: float, start: int) -> set[str]:
+    """Returns this share of the names, rounded up. A smaller share with the same ``start`` is a subset."""
+    shuffled = sorted(names, key=lambda name: crc32(name.encode()))
+    return {shuffled[(start + step) % len(names)] for step in range(math.ceil(share * len(names)))}
+
+
+def mark(items: Sequence[pytest.Item], start: int) -> None:
+    """Adds the marker ``long`` to all that `make test` leaves out, and ``ci`` to those of them that CI runs."""
+    rotating = [item.nodeid for item in items if _is_long(item) and not item.get_closest_marker("downloads")]
+    in_test, in_ci = set[str](), window(rotating, CI_LONG_SHARE, start)
+    tests: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        if not _is_long(item):
+            tests.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    for cases in tests.values():
+        names, (test_share, ci_share) = [case.nodeid for case in cases], _shares(cases[0])
+        in_test |= window(names, test_share, start)
+        in_ci |= window(names, ci_share, start)
+    for item in items:
+        if item.nodeid not in in_test:
+            item.add_marker(pytest.mark.long)
+            if item.nodeid in in_ci:
+                item.add_marker(pytest.mark.ci)
+
+
+def _is_long(item: pytest.Item) -> bool:
+    """True if the case, its test or its module is marked ``long``. A test marked ``slow`` overrides its module."""
+    own = {marker.name for marker in item.own_markers}
+    return "long" in own or ("slow" not in own and item.get_closest_marker("long") is not None)
+
+
+def _shares(item: pytest.Item) -> tuple[float, float]:
+    """Returns the shares of a test's cases that `make test` runs, and that CI runs with those."""
+    is_sampled = item.get_closest_marker("sampled") is not None
+    ci_share = CI_SAMPLED_SHARE if is_sampled else 1
+    if item.get_closest_marker("slow"):
+        return 0, ci_share
+    return (TEST_SHARE if is_sampled or item.nodeid.startswith(_WHOLE_RUNS) else 1), ci_share

@@ -1,0 +1,39 @@
+"""Small parameter tables and the specifications of their shared memory."""
+
+from __future__ import annotations
+
+import msgspec
+import torch
+
+from paceline.memory.slots import Spec
+from paceline.params.optimizers import StateItem
+from paceline.params.table import ParameterEntry, TensorTable
+from paceline.protocol.partition import padded
+
+
+def make_table(parameters: list[tuple[tuple[int, ...], str]], *, with_rows: bool = False) -> TensorTable:
+    """``with_rows``: gradients of all that is two-dimensional come as sparse rows."""
+    entries: list[ParameterEntry] = []
+    sizes: dict[str, int] = {}
+    for number, (shape, dtype) in enumerate(parameters):
+        size = torch.Size(shape).numel()
+        stride = tuple(torch.empty(shape, device="meta").stride())
+        entry = ParameterEntry(
+            f"p{number}", shape, stride, dtype, 0, 0, size, shape[1] if with_rows and size and len(shape) == 2 else 0
+        )
+        entries.append(msgspec.structs.replace(entry, offset=sizes.get(entry.vector, 0)))
+        sizes[entry.vector] = entries[-1].offset + padded(size)
+    return TensorTable(tuple(entries), sizes)
+
+
+def make_spec(
+    table: TensorTable,
+    items: list[StateItem],
+    workers: int,
+    servers: int,
+    settings_bytes: int,
+    parts: int = 0,
+    *,
+    whole: bool = False,
+) -> Spec:
+    return Spec(table, "torch.optim.sgd:SGD", whole, b"", settings_bytes, tuple(items), workers, servers, parts)

@@ -1,0 +1,338 @@
+"""Invalid messages to and from servers on other hosts: they can be decoded, but are refused with a reason."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+import torch
+
+from paceline.config import Job
+from paceline.errors import ConfigError, HostError, PacelineError, kind_of
+from paceline.hosts.servers import spec_checks
+from paceline.hosts.servers.remote_server_proxy import _Proxy
+from paceline.network.link_ends import PeerConnected, Received
+from paceline.protocol import messages
+from paceline.protocol.frame import FrameError
+from paceline.protocol.hosts import mirrors, remote_messages, server_ranges
+from paceline.protocol.hosts.link_session import InvalidMessage, Peer
+from tests.fuzz import server_messages
+from tests.fuzz.server_messages import AT_WORKER, COORDINATOR, LOG, PROXY, ROUNDS, STRANGER
+from tests.fuzz.worker_messages import Saying, _encode
+
+ALL = b"\1\1"
+FIRST, SECOND = 1, 2  # workers 0 and 1
+
+Said = tuple[int, Any, bytes]
+
+
+def hear(*said: Said) -> None:
+    spoken = [Saying(sender, payload, _encode(message)) for sender, message, payload in said]
+    server_messages.HeardByRanges()(msgspec.msgpack.encode(spoken))
+
+
+def piece(sender: int, what: str, payload: bytes) -> Said:
+    return sender, remote_messages.TensorPiece(what, 0, len(payload)), payload
+
+
+def rows(index: int, *numbers: int, count: int | None = None) -> list[Said]:
+    """Returns the messages with worker 0's row numbers."""
+    told = len(numbers) if count is None else count
+    return [
+        piece(FIRST, f"count/{index}/1", told.to_bytes(8, "little", signed=True)),
+        piece(FIRST, f"numbers/{index}/1", torch.tensor(numbers).numpy().tobytes()),
+    ]
+
+
+def step(*sources: tuple[int, float, float, bytes], number: int = 1, index: int = 0, settings: bytes = b"") -> Said:
+    return (
+        COORDINATOR,
+        server_ranges.SyncStep(index, mirrors.Follow(number, 0, list(sources), settings or ROUNDS.settings)),
+        b"",
+    )
+
+
+def apply(
+    part: int, members: Sequence[tuple[int, int, float, bytes]], workers: Sequence[int], index: int = 1, number: int = 1
+) -> Said:
+    return (
+        COORDINATOR,
+        server_ranges.Apply(index, part, number, 0, members, workers, LOG.settings if members else b""),
+        b"",
+    )
+
+
+ONE = (0, 1.0, 1.0, ALL)
+NEW = (COORDINATOR, server_ranges.Attach(2, msgspec.msgpack.encode(ROUNDS)), b"")
+
+
+@pytest.mark.parametrize(
+    ("said", "why"),
+    [
+        ([step(ONE, index=5)], "the coordinator named exchange 5; this server has 2"),
+        ([step(ONE, index=1)], "is stepped as entries of the log come"),
+        ([step(ONE), step(ONE)], "round 1 behind round 1"),
+        ([step()], r"what workers \[\] of 2"),
+        ([step((7, 1.0, 1.0, ALL))], r"workers \[7\] of 2"),
+        ([step((0, 1.0, 1.0, b"\1"))], "1 gradients for 2 parameters"),
+        ([step((0, 1.0, 1.0, b""))], "did not say which gradients"),
+        ([step((0, float("nan"), 1.0, ALL))], "with weight nan"),
+        ([step(ONE, (1, 1.0, -1.0, ALL))], "factor -1.0"),
+        ([step(ONE, settings=bytes(999))], "settings of 999 bytes in room for 512"),
+        ([step(ONE, settings=b"\x90")], "received settings of 0 parameter groups; the optimizer has 2"),
+        ([NEW, step(ONE, index=2)], "has not sent the values"),
+        ([NEW, (COORDINATOR, server_ranges.Fetch(2, 7), b"")], "before it sent the values"),
+        ([(COORDINATOR, server_ranges.Fetch(2, 7), b"")], "exchange 2"),
+        ([(COORDINATOR, server_ranges.SetValues(2, 0), b"")], "exchange 2"),
+        ([(COORDINATOR, server_ranges.Attach(7, NEW[1].spec), b"")], "sent new exchange 7; this server has 2"),
+        (
+            [(COORDINATOR, server_ranges.Attach(2, NEW[1].spec, "int9"), b"")],
+            "unknown codec 'int9'; it must be one of none, bf16",
+        ),
+        ([*rows(0, 5, 96), step(ONE)], "rows beyond the 96 rows of table 1"),
+        ([*rows(0, -1), step(ONE)], "rows beyond the 96 rows of table 1"),
+        ([*rows(0, 5, count=97), step(ONE)], "rows beyond the 96 rows of table 1"),
+        ([*rows(0, 5, count=-(2**63)), step(ONE)], "rows beyond the 96 rows of table 1"),
+        ([*rows(0, 5, 3), step(ONE)], "in the wrong order"),
+        ([*rows(0, 5, 5), step(ONE)], "in the wrong order"),
+        ([*rows(1, 96), apply(3, [(0, 1, 1.0, ALL)], [0])], "rows beyond the 96 rows of table 1"),
+        ([apply(3, [], [0], index=0)], "that is stepped in rounds"),
+        ([apply(0, [], [0])], r"part 0; here are parts \[1, 3\] of 4"),
+        ([apply(3, [], [])], "nobody gets a copy of"),
+        ([apply(3, [], [2])], r"copy for workers \[2\] of 2"),
+        ([apply(3, [(9, 1, 1.0, ALL)], [0])], r"push of workers \[9\] of 2"),
+        ([apply(3, [(0, 1, 1.0, b"")], [0])], "0 gradients of worker 0"),
+        ([apply(3, [], [0], number=2), apply(3, [], [0])], "entry 1 to part 3, behind entry 2"),
+        ([(COORDINATOR, server_ranges.Apply(1, 3, 1, 0, [], [0], b"\x90"), b"")], "nobody who has them"),
+    ],
+)
+def test_a_server_refuses_invalid_steps(said: list[Said], why: str) -> None:
+    with pytest.raises((HostError, ConfigError), match=why):
+        hear(*said)
+
+
+@pytest.mark.parametrize(
+    ("said", "why"),
+    [
+        ((STRANGER, server_ranges.GetValues(0, 1, 0), b""), "worker 98 is not one of the 2 workers"),
+        (piece(FIRST, "parameters/0/float32", bytes(1280)), "nobody expects"),
+        (piece(FIRST, "gradient/7/float32", bytes(1280)), "nobody expects"),
+        (piece(COORDINATOR, "gradient/0/float32", bytes(1280)), "nobody expects"),
+        (piece(COORDINATOR, "kept/0", bytes(8)), "nobody expects"),
+        (piece(FIRST, "numbers/0/1", bytes(8 * 97)), "nobody expects"),
+        ((STRANGER + PROXY, server_ranges.Stepped(0, 3), b""), "not for worker 1"),
+        (piece(STRANGER + PROXY, "parameters/0/float32", bytes(1280)), "nobody expects"),
+        (piece(PROXY, "kept/0", bytes(8)), "nobody expects"),
+        ((PROXY, server_ranges.Stepped(0, 4), b""), "without being asked"),
+        ((PROXY, server_ranges.Stepped(0, 0), b""), "without being asked"),
+        ((PROXY, server_ranges.Stepped(9, 1), b""), "reported exchange 9, which it does not have"),
+        ((PROXY, server_ranges.Applied(1, 3, 4), b""), "without being asked"),
+        ((PROXY, server_ranges.Applied(1, 2, 1), b""), "without being asked"),
+        ((PROXY, server_ranges.Applied(1, -1, 1), b""), "without being asked"),
+        ((PROXY, server_ranges.Applied(0, 0, 1), b""), "without being asked"),
+        ((PROXY, server_ranges.Fetched(0, 8), b""), "without being asked"),
+        ((AT_WORKER, server_ranges.Newest(0, 0, 3, [1] * (2**16 + 1)), b""), "more parts than there are"),
+        (
+            (AT_WORKER, server_ranges.Newest(9, 0, 3, [], coded=True), b""),
+            "compressed parameters, but this run has no codec",
+        ),
+    ],
+    ids=lambda said: type(said[1]).__name__ if isinstance(said, tuple) else said,
+)
+def test_an_unexpected_message_ends_the_link(said: Said, why: str) -> None:
+    with pytest.raises(InvalidMessage, match=why):
+        hear(said)
+
+
+@pytest.mark.parametrize(
+    ("sender", "message"),
+    [
+        (FIRST, server_ranges.SyncStep(0, mirrors.Follow(1, 0, [ONE], b""))),
+        (FIRST, server_ranges.SetValues(0, 0)),
+        (FIRST, remote_messages.RunEnded("over")),
+        (FIRST, server_ranges.Stepped(0, 1)),
+        (COORDINATOR, server_ranges.GetValues(0, 1, 0)),
+        (COORDINATOR, server_ranges.Stepped(0, 1)),
+        (PROXY, server_ranges.Fetch(0, 7)),
+        (PROXY, server_ranges.Newest(0, 0, 1, [])),
+        (PROXY, server_ranges.ServerAddress("a b", 1)),
+        (PROXY, server_ranges.ServerAddress("", 1)),
+        (PROXY, server_ranges.ServerAddress("a\n", 1)),
+        (PROXY, server_ranges.ServerAddress("a", 0)),
+        (PROXY, server_ranges.ServerAddress("a", 2**16)),
+        (AT_WORKER, remote_messages.RunEnded("over")),
+        (AT_WORKER, server_ranges.Fetched(0, 1)),
+        (AT_WORKER, server_ranges.Newest(0, -2, 1, [])),
+        (AT_WORKER, server_ranges.Newest(0, 0, 1, [-1])),
+    ],
+    ids=str,
+)
+def test_messages_meant_for_another_process_are_refused(sender: int, message: Any) -> None:
+    with pytest.raises(FrameError):
+        hear((sender, message, b""))
+
+
+def test_rows_may_repeat_if_they_are_announced_as_unsorted() -> None:
+    hear(*rows(0, 5, 3, 5, count=-3), step(ONE))
+
+
+def test_a_server_sends_its_address_only_once() -> None:
+    here = (PROXY, server_ranges.ServerAddress("10.0.0.1", 1), b"")
+    hear(here)
+    with pytest.raises(InvalidMessage, match="has already sent its address"):
+        hear(here, here)
+
+
+@pytest.mark.parametrize("peer", [Peer(0, "server"), Peer(1, "worker")])
+def test_a_proxy_accepts_only_its_own_server(peer: Peer) -> None:
+    context: Any = SimpleNamespace(job=Job("test"), rank=1, board=None, channel=None)
+    link: Any = SimpleNamespace(peer=peer)
+    with pytest.raises(InvalidMessage, match="one connection, of server 1"):
+        _Proxy(context).sink(PeerConnected(link))
+    proxy = _Proxy(context)
+    link.peer = Peer(1, "server")
+    proxy.sink(PeerConnected(link))
+    with pytest.raises(InvalidMessage, match="one connection, of server 1"):
+        proxy.sink(PeerConnected(SimpleNamespace(peer=Peer(1, "server"))))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("kind", ["annotations", "__name__", "globals", "nothing", ""])
+def test_a_failure_of_unknown_kind_is_a_host_error(kind: str) -> None:
+    assert kind_of(kind) is PacelineError
+    with pytest.raises(HostError, match="what"):
+        hear((PROXY, server_ranges.Failing(messages.Failed(kind, "what")), b""))
+
+
+# --- a worker ---
+
+
+def newest(numbers: Sequence[int], rows: int, *, number: int = 3, tables: Sequence[int] = (1,)) -> list[Said]:
+    param = tables[0]
+    pieces = [
+        piece(AT_WORKER, f"numbers/0/0/{param}", torch.tensor(numbers).numpy().tobytes()),
+        piece(AT_WORKER, f"rows/0/0/{param}", bytes(16 * rows)),
+    ]
+    return [*(one for one in pieces if one[2]), (AT_WORKER, server_ranges.Newest(0, 0, number, tables), b"")]
+
+
+@pytest.mark.parametrize(
+    ("said", "why"),
+    [
+        (newest([5, 96], 2), "rows of parameter 1 that belong to another server"),
+        (newest([-1], 1), "rows of parameter 1 that belong to another server"),
+        (newest([5], 1, tables=[0]), "rows of parameter 0 that belong to another server"),
+        (newest([5], 1, tables=[2**40]), "that belong to another server"),
+        (newest([5], 1, tables=[1, 1]), "that belong to another server"),
+        (newest([], 0), "that belong to another server"),
+        (newest([5, 6], 1), "received 16 bytes"),
+        (newest([5], 3), "received 48 bytes"),
+        (newest([5], 1, number=3 + 2**11), "in round 3"),
+    ],
+)
+def test_a_worker_refuses_invalid_rows(said: list[Said], why: str) -> None:
+    with pytest.raises((HostError, ConfigError), match=why):
+        hear(*said)
+
+
+# --- wants ---
+
+
+def test_a_new_worker_gets_no_answers_meant_for_the_one_that_it_replaces() -> None:
+    server = server_messages._Server()
+    server.reset()
+    sent: list[Any] = []
+    old, new = (server_messages._Link(Peer(0, "worker", incarnation)) for incarnation in (0, 1))
+    new.send = lambda message, payload=None, **given: sent.append(message)  # type: ignore[method-assign]
+    one: Any = server._server
+
+    def say(event: Any) -> None:
+        one._hear_worker(event)
+        server._take()
+
+    say(PeerConnected(old))  # type: ignore[arg-type]
+    say(Received(old, server_ranges.GetValues(0, 9, 1), None))  # type: ignore[arg-type]
+    say(PeerConnected(new))  # type: ignore[arg-type]
+    say(Received(old, server_ranges.GetValues(0, 10, 1), None))  # type: ignore[arg-type]
+    say(Received(new, server_ranges.GetValues(0, 1, 1), None))  # type: ignore[arg-type]
+    assert not sent
+    one._hear_coordinator(Received(server._coordinator, server_ranges.SetValues(0, 1), None))
+    server._take()
+    assert [message.number for message in sent if isinstance(message, server_ranges.Newest)] == [1]
+
+
+# --- specs ---
+
+ENTRY = ROUNDS.table.entries[0]
+ROWS = ROUNDS.table.entries[1]
+ITEM = ROUNDS.state[0]
+replace = msgspec.structs.replace
+
+
+def with_entry(place: int, **changed: Any) -> dict[str, Any]:
+    entries = list(ROUNDS.table.entries)
+    entries[place] = replace(entries[place], **changed)
+    return {"table": replace(ROUNDS.table, entries=tuple(entries))}
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        {"workers": 0},
+        {"workers": 2**40},
+        {"servers": -1},
+        {"parts": 2**40},
+        {"parts": -1},
+        {"shares": 2**40},
+        {"hosts": 0},
+        {"settings_bytes": 1},
+        {"settings_bytes": 2**40},
+        {"settings": b"\xc1"},
+        {"settings": b"\x90"},
+        {"compensate": float("nan")},
+        {"compensate": 1e39},
+        with_entry(0, shape=(2**20, 2**20), size=2**40),
+        with_entry(0, size=2**40),
+        with_entry(0, dtype="object"),
+        with_entry(0, offset=64),
+        with_entry(0, offset=-64),
+        with_entry(0, group=2),
+        with_entry(0, stride=(2**40, 1)),
+        with_entry(1, row=3),
+        with_entry(1, row=-2),
+        with_entry(1, row=0),
+        with_entry(1, stride=(1, 96)),
+        {"table": replace(ROUNDS.table, sizes={"float32": 320})},
+        {"table": replace(ROUNDS.table, sizes=ROUNDS.table.sizes | {"float32": 2**50})},
+        {"state": (replace(ITEM, param=2),)},
+        {"state": (replace(ITEM, param=-1),)},
+        {"state": (replace(ITEM, dtype="object"),)},
+        {"state": (replace(ITEM, kind="nothing"),)},
+        {"state": (replace(ITEM, shape=(-1,)),)},
+        {"state": (replace(ITEM, shape=(2**60,)),)},
+        {"state": (replace(ITEM, kind="float", shape=(2,)),)},
+        {"state": (replace(ITEM, kind="like", shape=(3,)),)},
+    ],
+    ids=lambda changed: str(changed)[:80],
+)
+def test_an_invalid_spec_is_refused(changed: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match=r"invalid|more than"):
+        spec_checks.decode(msgspec.msgpack.encode(replace(ROUNDS, **changed)))
+
+
+@pytest.mark.parametrize("optimizer", ["builtins:int", "torch.optim:Nothing", "", "a\0:B"])
+def test_a_spec_with_an_unknown_optimizer_is_refused(optimizer: str) -> None:
+    with pytest.raises(ConfigError):
+        hear((COORDINATOR, server_ranges.Attach(2, msgspec.msgpack.encode(replace(ROUNDS, optimizer=optimizer))), b""))
+
+
+def test_an_exchange_without_a_part_for_this_server_is_refused() -> None:
+    with pytest.raises(ConfigError, match="has 1 servers, and this is server 1"):
+        hear((COORDINATOR, server_ranges.Attach(2, msgspec.msgpack.encode(replace(ROUNDS, servers=1))), b""))
+
+
+def test_valid_specs_are_accepted() -> None:
+    for spec in (ROUNDS, LOG):
+        assert spec_checks.decode(msgspec.msgpack.encode(spec)) == spec
