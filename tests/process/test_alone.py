@@ -59,14 +59,15 @@ ELSEWHERE = """
 import os
 import sys
 
+import psutil
 import torch
 
-torch.optim.SGD([torch.zeros(1)])  # imports the rest of torch, which must know the true platform
+torch.optim.SGD([torch.zeros(1)])  # imports the rest of torch, which like psutil must know the true platform
 sys.platform = "darwin"
 for name in ("memfd_create", "pidfd_open", "posix_fallocate", "sched_getaffinity", "eventfd", "pipe2"):
     if hasattr(os, name):
         delattr(os, name)
-sys.modules["fcntl"] = None
+sys.modules["fcntl"] = sys.modules["termios"] = None
 """
 
 LOOKING = """
@@ -102,7 +103,7 @@ def test_the_three_lines_change_no_bit_of_a_script_that_runs_alone(runner: Runne
 
 
 @pytest.mark.no_fork_server
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_script_alone_needs_no_linux_and_makes_a_directory_only_when_asked(runner: Runner) -> None:
     ended = runner.python(str(runner.write("train.py", ELSEWHERE + SCRIPT + LOOKING)), "ours.safetensors")
     assert ended.code == 0, ended.err

@@ -57,7 +57,8 @@ def test_trains_without_the_functions_that_conda_s_python_lacks(runner: Runner) 
 @pytest.mark.downloads
 @pytest.mark.timeout(1200)  # installs PyTorch, if `make versions` has not done so
 @pytest.mark.skipif(conda() is None, reason="needs micromamba, mamba or conda")
-def test_trains_with_a_python_of_conda_forge(runner: Runner) -> None:
+def test_trains_with_a_python_of_conda_forge(runner: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTHONPATH")  # so that the installed package trains, not this checkout
     python = next(one for one in ENVIRONMENTS if one.name == "newest-pytorch").python()
     runner.write("train.py", SCRIPT)
     for command in (

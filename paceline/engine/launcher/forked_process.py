@@ -34,7 +34,6 @@ from paceline.engine.process.kernel_attributes import die_with, name_process
 from paceline.engine.process.loader_processes import keep_loaders
 from paceline.engine.process.script_signals import Termination, keep_handlers
 from paceline.engine.process.setup import Setup
-from paceline.engine.process.standard_input import StandardInput
 from paceline.engine.process.user_traceback import user_traceback
 from paceline.engine.worker.local_seat import LocalSeat
 from paceline.engine.worker.script_errors import explained
@@ -47,6 +46,8 @@ from paceline.protocol import messages
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
+
+    from paceline.engine.process.standard_input import StandardInput  # imports fcntl, which Windows lacks
 
 
 @dataclass(frozen=True)
