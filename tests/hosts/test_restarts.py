@@ -5,10 +5,12 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 
 import pytest
 
+from paceline.engine.checkpoint.checkpoints import Checkpoints
 from paceline.network.job_key import new_job_key
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.scripts import COUNT, counts
@@ -38,10 +40,14 @@ def test_a_run_whose_coordinator_is_killed_goes_on_from_its_checkpoint(
     )
     first.until("stands at 1.")
     (run,) = (runner.folder / "runs").iterdir()
+    with runner.follow(run / "events.jsonl") as events:
+        events.until("checkpoint of step 20 saved")
+    newest = Checkpoints(run).load().step
     processes = json.loads((run / "run.json").read_text())["processes"]
     os.kill(next(process["pid"] for process in processes if process["role"] == "front"), signal.SIGKILL)
     theirs, ended = second.end(), first.end()
     assert (ended.code, theirs.code) == (0, 0), ended.err + theirs.err
     assert "worker 1 is lost" in ended.out
-    assert "continues after step 20" in ended.out
+    # After step 20, or later if worker 0 has trained without worker 1 for some steps.
+    assert int(re.findall(r"continues after step (\d+)", ended.out)[-1]) >= newest >= 20
     assert counts(ended) == [3.0] * 64

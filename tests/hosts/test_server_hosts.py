@@ -88,7 +88,7 @@ def test_a_run_whose_server_host_is_cut_off_ends_in_words_and_goes_on(
     ended = coordinator.end()
     assert (ended.code, ended.summary["status"], ended.summary["exit_code"]) == (5, "failed", 5)
     assert "server 1 is lost" in ended.error
-    assert "paceline resume" in ended.error
+    assert f"PACELINE_RESUME={ended.directory.name} torchrun" in ended.out + ended.err
     assert lost.end().code
     assert all(worker.end().code for worker in running[2:])
     again = (hosts[0], hosts[2], hosts[3], hosts[3])  # which has a server in the place of that host

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import struct
 
 import pytest
@@ -121,7 +122,8 @@ def test_a_host_that_is_cut_off_is_left_behind_in_words(runner: Runner, hosts: t
     ended, theirs = first.end(), second.end()
     assert ended.code == 0, ended.err
     assert "all counted" in ended.out
-    assert "worker 1 is lost: no connection to worker 1 for 5 s; the other goes on without it" in ended.out
+    why = r"(no connection to worker 1|it sent nothing for [\d.]+ s, then no connection to it) for 5 s"
+    assert re.search(f"worker 1 is lost: {why}; the other goes on without it", ended.out), ended.out
     assert theirs.code == 75
     assert "paceline: worker 1 stopped, as it lost the connection to the run" in theirs.err
 

@@ -166,6 +166,7 @@ def test_a_worker_that_is_started_again_by_hand_takes_its_place(runner: Runner, 
     assert "worker 1 is lost" in ended.out
 
 
+@pytest.mark.no_fork_server  # the message would name the worker's own fork server as its child
 @pytest.mark.long
 def test_a_worker_that_does_nothing_loses_its_place(runner: Runner) -> None:
     runner.write("counting.py", COUNTING)

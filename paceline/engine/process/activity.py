@@ -65,9 +65,14 @@ def activity(proc: Path, pid: int) -> Activity:
 def _tree(proc: Path, pid: int) -> Iterator[Path]:
     """Yields the /proc folders of a process and of its descendants."""
     yield proc / str(pid)
-    for thread in (proc / str(pid) / "task").glob("*/children"):
+    tasks = proc / str(pid) / "task"
+    try:
+        threads = os.listdir(tasks)
+    except OSError:  # the process has ended
+        return
+    for thread in threads:
         with suppress(OSError):
-            for child in thread.read_text().split():
+            for child in (tasks / thread / "children").read_text().split():
                 yield from _tree(proc, int(child))
 
 

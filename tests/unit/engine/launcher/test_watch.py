@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -184,3 +186,20 @@ def test_after_ctrl_c_workers_may_finish_a_step_as_long_as_the_longest(machine: 
     assert watch.stop_s == 10.0
     machine.board.longest_ns[1] = 30 * 10**9
     assert watch.stop_s == 60.0
+
+
+def test_a_process_may_end_while_its_threads_are_listed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    Machine(tmp_path).show(7, "R", ticks=100)
+
+    def ends_first(real: Callable[[Path], object]) -> Callable[[Path], object]:
+        def lists(folder: Path) -> object:
+            monkeypatch.undo()
+            shutil.rmtree(tmp_path / "7")
+            return real(folder)
+
+        return lists
+
+    for name in ("listdir", "scandir"):
+        monkeypatch.setattr(os, name, ends_first(getattr(os, name)))
+    assert activity(tmp_path, 7).children == ()
+    assert not (tmp_path / "7").exists()
