@@ -102,10 +102,10 @@ OF_SYNC = sync clipping accumulation own_parameters several_models frozen what_s
   optimizers_of_scripts average_buffers sums after_the_end paces_end
 
 groups: $(READY) ## the tests of pace sync with gradients that torch's process groups average (gloo)
-	@TEST_GROUPS=gloo $(PYTEST) -m "not (long or shared_memory)" $(OF_SYNC:%=tests/jobs/test_%.py) $(ARGS)
+	@TEST_GROUPS=gloo $(PYTEST) -m "(ci or not long) and not shared_memory" $(OF_SYNC:%=tests/jobs/test_%.py) $(ARGS)
 
 elsewhere: $(READY) ## the tests of whole jobs with remote workers, which must compute the same bits as local ones
-	@ELSEWHERE=1 $(PYTEST) -m "not (long or local_workers)" tests/jobs --ignore tests/jobs/hosts $(ARGS)
+	@ELSEWHERE=1 $(PYTEST) -m "(ci or not long) and not local_workers" tests/jobs --ignore tests/jobs/hosts $(ARGS)
 
 # Without .venv, for machines without internet whose own Python has torch: make gpu PYTHON=python3
 OWN_PYTHON = $(if $(filter command,$(firstword $(origin PYTHON))),$(PYTHON))
