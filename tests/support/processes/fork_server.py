@@ -39,7 +39,7 @@ _SET_IN_FORKS = ("PYTHONHASHSEED", "PYTHONUNBUFFERED", "TORCH_NCCL_")
 _HASH_SEED = "0"  # what a run with the default --seed gives its workers
 _ROOM_BYTES = 1 << 16  # for a request, and for a fork's command line and environment in /proc
 _PR_SET_CHILD_SUBREAPER, _CLONE_NEWNET = 36, 0x40000000
-_exec_child = subprocess.Popen._execute_child  # private; its arguments are the same in CPython 3.11 to 3.14
+_exec_child = subprocess.Popen._execute_child  # private; its arguments are the same in CPython 3.11 and 3.13
 
 
 @dataclass(frozen=True)
