@@ -73,7 +73,7 @@ long: $(LIBRARIES) ## all tests that test leaves out, then groups and elsewhere:
 	@$(PYTEST) -m long $(ARGS)
 	@$(if $(ARGS),,$(MAKE) --no-print-directory groups elsewhere)
 
-versions: $(READY) ## unit tests and a demo with the oldest and the newest Python and PyTorch (needs conda)
+versions: $(READY) ## tests/unit, tests/jobs and a demo with the oldest and the newest Python and PyTorch (needs conda)
 	@$(BIN)/python -m tests.versions $(ARGS)
 
 release: $(READY) ## build the packages in dist/, check them as versions does, and say what is left to publish them

@@ -1,8 +1,8 @@
-"""Measures the CPU time of ``make test`` in multiples of ``python -c "import torch"``, which runs before and after it.
+"""Measures the CPU time of ``make test``, and divides it by that of ``python -c "import torch"``.
 
     python -m benchmarks.suite_cost [TARGET]
 
-All processes count, also those whose parent a test has killed.
+The import is timed before and after the tests. All processes count, also orphans whose parent a test has killed.
 """
 
 from __future__ import annotations

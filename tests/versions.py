@@ -1,4 +1,4 @@
-"""Runs the unit tests and a demo with the oldest and the newest versions of Python and PyTorch that paceline promises.
+"""Runs tests/unit, tests/jobs and a demo with the oldest and the newest supported versions of Python and PyTorch.
 
 ``python -m tests.versions [NAME...]``. Each name is a conda environment of its own below .cache/versions, of 1 to 2 GB:
 conda-forge has CPU builds of PyTorch, old and new, for every Python.
@@ -102,7 +102,7 @@ def main(names: Sequence[str]) -> int:
 
 
 def check(environment: Environment, package: Path = ROOT, source: Path = ROOT) -> int:
-    """Installs ``package`` (this folder or a wheel), trains a demo with it, and runs the unit tests of ``source``.
+    """Installs ``package`` (this folder or a wheel), trains a demo with it, and runs the tests of ``source``.
 
     In a ``source`` other than this folder, ``paceline`` becomes a link to the installed package, so that this is what
     the tests import. Returns 0 if demo and tests pass.

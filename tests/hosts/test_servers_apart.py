@@ -137,7 +137,7 @@ def test_another_host_takes_the_place_of_one_that_is_lost(runner: Runner, hosts:
     again = agent(runner, hosts, 1, hosts[2], "--max-restarts", "1", "count.py", **options)
     ended = both_sides([first, again])
     assert counts(ended) == [3.0] * 64
-    # If worker 1 has sent its gradient before the cut, its batch is trained on, but it never reports that step.
+    # Worker 1 may lose its network after sending a gradient but before sending that step's metrics (4 samples).
     assert (ended.summary["status"], ended.summary["samples"]) in {("done", 3 * 64), ("done", 3 * 64 - 4)}
 
 

@@ -43,7 +43,7 @@ def window(names: Sequence[str], share: float, start: int) -> set[str]:
 
 
 def mark(items: Sequence[pytest.Item], start: int) -> None:
-    """Adds the marker ``long`` to all that `make test` leaves out, and ``ci`` to those of them that CI runs."""
+    """Marks each test case that `make test` does not run as ``long``, and also as ``ci`` if `make ci` runs it."""
     rotating = [item.nodeid for item in items if _is_long(item) and not item.get_closest_marker("downloads")]
     in_test, in_ci = set[str](), window(rotating, CI_LONG_SHARE, start)
     tests: dict[str, list[pytest.Item]] = {}

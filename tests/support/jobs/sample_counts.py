@@ -1,4 +1,4 @@
-"""Jobs whose parameters count how often each sample was trained on, with loaders of every kind."""
+"""Training loops and data loaders that count, in one weight per sample, how often the sample was trained on."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Training loops that clip, evaluate, load weights or leave out parameters, for jobs on several hosts."""
+"""Training loops that clip gradients, evaluate, load weights or skip steps, for jobs on several hosts."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.support.jobs.remote_training import EPOCHS, data, drawn
 
 
 def evaluating(run: Any, *, bad: int | None = None) -> list[float]:
-    """Trains with an evaluation after every pass and batches of several sizes. One gradient of worker ``bad`` is not
-    finite."""
+    """Trains with batches of several sizes, and evaluates after each epoch. ``bad``: the rank of a worker that gets one
+    non-finite gradient."""
     net = drawn(nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1)).to(torch.float64))
     optimizer = optim.Adam(net.parameters(), lr=0.01)
     loader, test = DataLoader(data(), batch_size=5), DataLoader(data(), batch_size=16)
@@ -116,7 +116,7 @@ def clipping(run: Any, how: Callable[..., list[float]]) -> tuple[list[float], li
 
 
 def leaving_out(run: Any) -> list[float]:
-    """Skips some steps after the norm of their gradient was asked for."""
+    """Calls ``clip_grad_norm_`` for every batch, but skips ``optimizer.step()`` for some."""
     net = drawn(nn.Linear(6, 1).to(torch.float64))
     net, optimizer, loader = run.wrap(net, optim.SGD(net.parameters(), lr=0.05), DataLoader(data(), batch_size=4))
     for epoch in range(EPOCHS):

@@ -46,7 +46,7 @@ def start(name: str, dtype: torch.dtype = torch.float64, seed: int = 0) -> list[
 
 
 class Job:
-    """Parameters and state in plain memory, stepped by shards; ``optimizer`` is the user's, for the oracle too."""
+    """Sharded parameters and optimizer state in ordinary tensors. The torch ``optimizer`` is also the reference."""
 
     def __init__(
         self,

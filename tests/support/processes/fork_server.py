@@ -1,13 +1,13 @@
-"""Starts Python programs as forks of a process that has imported torch and paceline. The imports take two seconds of
-CPU time, a fork a twentieth of a second.
+"""Starts Python programs as forks of a process that has imported torch and paceline. That saves each program two
+seconds of CPU time.
 
 ``install`` makes ``subprocess.Popen`` do so. The fork is a child of the caller, with the descriptors, environment,
 session and command line that ``exec`` would give it, so signals, ``wait`` and ``PR_SET_PDEATHSIG`` work as usual. It
 gets a fork server of its own, which is why the zygote of ``paceline run`` and the workers of torchrun are forks, too.
 
-A new interpreter is started wherever a fork would differ from it: for ``python -c``, which is how tests ask for one;
-for other interpreter options; if a variable that is read during start-up has another value; and if the caller's
-limits, namespaces or signal dispositions have changed. A test that is marked ``no_fork_server`` gets no forks at all.
+Scripts, ``python -m`` and paceline's own ``python -P -c`` are forked. A new interpreter starts for plain ``python -c``
+and other options, if an environment variable that is read at start-up differs from the server's, or if the caller has
+changed its resource limits, namespaces or signal dispositions. Tests marked ``no_fork_server`` never get a fork.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _PRELOADED = ("paceline.cli.main", "paceline.cli.run", "paceline.run.roles", "ma
 _READ_AT_START = ("PYTHON", "LD_", "MALLOC_", "LANG", "LC_", "TZ", "MKL_", "ATEN_", "TORCH_", "CUDA_", "MPL")
 _SET_IN_FORKS = ("PYTHONHASHSEED", "PYTHONUNBUFFERED", "TORCH_NCCL_")
 _HASH_SEED = "0"  # what a run with the default --seed gives its workers
-_ROOM_BYTES = 1 << 16  # for a request, and for a fork's command line and environment in /proc
+_PADDING_BYTES = 1 << 16  # in the server's argv and environ, which each fork overwrites with its own
 _PR_SET_CHILD_SUBREAPER, _CLONE_NEWNET = 36, 0x40000000
 _exec_child = subprocess.Popen._execute_child  # private; its arguments are the same in CPython 3.11 and 3.13
 
@@ -68,7 +68,7 @@ class ForkServer:
         return has_same_hashes and has_same_variables and _inherited_state() == self._inherited
 
     def fork(self, request: Request, descriptors: Sequence[int]) -> int:
-        """Returns the ID of the new process. Its parent exits at once, so this process adopts it as a subreaper."""
+        """Returns the new process's PID. The server double-forks, and this process, a subreaper, becomes the parent."""
         with self._lock:
             libc().prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
             try:
@@ -144,7 +144,7 @@ def _read_at_start(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def _inherited_state() -> object:
-    """Returns what a child inherits from this process, and a fork from the server instead."""
+    """Returns the process attributes that children inherit. Forks get the server's, so both must be equal."""
     lines = Path("/proc/thread-self/status").read_text().splitlines()
     status = [line for line in lines if line.startswith(("Umask", "Uid", "Gid", "SigBlk", "SigIgn", "Cpus_allowed"))]
     namespaces = [os.readlink(f"/proc/self/ns/{kind}") for kind in ("mnt", "net", "user", "uts")]
@@ -155,11 +155,11 @@ def _inherited_state() -> object:
 def _start_server() -> ForkServer:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     code = f"from {__name__} import main; main({theirs.fileno()}, {os.getpid()})"
-    room = "x" * _ROOM_BYTES
+    padding = "x" * _PADDING_BYTES
     with theirs:
         process = subprocess.Popen(
-            [sys.executable, "-P", "-c", code, room],
-            env=_start_variables | {"PYTHONHASHSEED": _HASH_SEED, "ROOM": room},
+            [sys.executable, "-P", "-c", code, padding],
+            env=_start_variables | {"PYTHONHASHSEED": _HASH_SEED, "PADDING": padding},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -193,18 +193,20 @@ def main(descriptor: int, parent: int) -> NoReturn:
         program = os.getpid()
         if os.fork():
             break
-        # The new program's own server, forked before the program can change anything.
+        # This child becomes the fork server for the program's subprocesses. The program has not run yet.
         os.setpgid(0, 0)
         die_with(program)
         for number in (*descriptors, connection.detach(), ours.detach()):
             os.close(number)
         connection = theirs
     theirs.close()
-    forked_program.take_identity(request.command, request.environment)
+    forked_program.set_argv_and_environ(request.command, request.environment)
     connection.send(str(os.getpid()).encode())
     connection.close()
-    (kept,) = forked_program.place(dict(zip(request.descriptors, descriptors, strict=True)), [ours.detach()])
-    _server = ForkServer(socket.socket(fileno=kept), variables)
+    server_fd = forked_program.renumber_descriptors(
+        dict(zip(request.descriptors, descriptors, strict=True)), ours.detach()
+    )
+    _server = ForkServer(socket.socket(fileno=server_fd), variables)
     install()
     forked_program.run(request.command)
 
@@ -221,9 +223,9 @@ def _preload() -> None:
 
 
 def _serve(connection: socket.socket) -> tuple[Request, list[int]]:
-    """Forks for each request, and returns only in the forks, after the caller has adopted them."""
+    """Double-forks for each request. Returns only in the grandchild, once the requesting process is its parent."""
     while True:
-        data, descriptors, _, _ = socket.recv_fds(connection, 4 * _ROOM_BYTES, 64)
+        data, descriptors, _, _ = socket.recv_fds(connection, 4 * _PADDING_BYTES, 64)
         if not data:
             os._exit(0)
         adopted, writable = os.pipe()

@@ -1,4 +1,4 @@
-"""Turns a fork of the fork server into what ``exec`` of a Python command would have made, and runs the command."""
+"""Runs a Python command line in a process that the fork server has forked, as a new interpreter would."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from typing import NoReturn
 _ARG_START = 45  # index in /proc/self/stat, after the name; arg_end, env_start and env_end follow
 
 
-def take_identity(command: Sequence[str], environment: Mapping[str, str]) -> None:
-    """Sets the environment and the command line, also where other processes read them: in /proc."""
+def set_argv_and_environ(command: Sequence[str], environment: Mapping[str, str]) -> None:
+    """Sets ``os.environ``, and overwrites what /proc/PID/cmdline and /proc/PID/environ show."""
     os.environ.clear()
     os.environ.update(environment)
     fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
@@ -36,17 +36,18 @@ def take_identity(command: Sequence[str], environment: Mapping[str, str]) -> Non
             os.pwrite(memory.fileno(), text.ljust(stop - start, b"\0"), start)
 
 
-def place(descriptors: Mapping[int, int], others: Sequence[int]) -> list[int]:
-    """Moves each value of ``descriptors`` to its key. Moves ``others`` out of the way, and returns their numbers."""
-    above = max(*descriptors, *descriptors.values(), *others) + 1
+def renumber_descriptors(descriptors: Mapping[int, int], keep: int) -> int:
+    """Renumbers open file descriptors with ``dup2``. ``descriptors``: new number -> current number. ``keep``: one more
+    descriptor that must stay open; returns its new number."""
+    above = max(*descriptors, *descriptors.values(), keep) + 1
     moved = {}
-    for number in (*descriptors.values(), *others):
+    for number in (*descriptors.values(), keep):
         moved[number] = fcntl.fcntl(number, fcntl.F_DUPFD_CLOEXEC, above)
         os.close(number)
     for target, source in descriptors.items():
         os.dup2(moved[source], target)
         os.close(moved[source])
-    return [moved[number] for number in others]
+    return moved[keep]
 
 
 def run(command: Sequence[str]) -> NoReturn:
@@ -113,7 +114,7 @@ def _forget_server_state() -> None:
 
 
 def _finalize(main: ModuleType) -> None:
-    """Ends the program as the interpreter does, except for unloading the modules, which takes torch 0.3 s."""
+    """Joins threads, runs atexit handlers and flushes files. Skips Python's module teardown, slow with torch."""
     threading._shutdown()
     atexit._run_exitfuncs()
     vars(main).clear()  # closes the files that the script has left open
