@@ -6,8 +6,8 @@ session and command line that ``exec`` would give it, so signals, ``wait`` and `
 gets a fork server of its own, which is why the zygote of ``paceline run`` and the workers of torchrun are forks, too.
 
 Scripts, ``python -m`` and paceline's own ``python -P -c`` are forked. A new interpreter starts for plain ``python -c``
-and other options, if an environment variable that is read at start-up differs from the server's, or if the caller has
-changed its resource limits, namespaces or signal dispositions. Tests marked ``no_fork_server`` never get a fork.
+and other options, if an environment variable that is read at start-up differs from the server's, or if a forked program
+has changed its resource limits, namespaces or signal dispositions. Tests marked ``no_fork_server`` never get a fork.
 """
 
 from __future__ import annotations
@@ -60,12 +60,12 @@ class ForkServer:
 
     def __init__(self, connection: socket.socket, variables: Mapping[str, str]) -> None:
         self._connection, self._lock = connection, threading.Lock()
-        self._variables, self._inherited = _read_at_start(variables), _inherited_state()
+        self._variables = _read_at_start(variables)
 
     def can_start(self, environment: Mapping[str, str]) -> bool:
         has_same_hashes = environment.get("PYTHONHASHSEED", _HASH_SEED) == _HASH_SEED
         has_same_variables = _read_at_start(environment) == self._variables and "OMP_NUM_THREADS" in environment
-        return has_same_hashes and has_same_variables and _inherited_state() == self._inherited
+        return has_same_hashes and has_same_variables
 
     def fork(self, request: Request, descriptors: Sequence[int]) -> int:
         """Returns the new process's PID. The server double-forks, and this process, a subreaper, becomes the parent."""
@@ -80,12 +80,15 @@ class ForkServer:
         return int(answer)
 
 
-_server: ForkServer | None = None
+_servers: dict[str, ForkServer] = {}  # by ``_inherited_state()`` at the server's start
+_pytest_pid: int | None = None  # only this process starts servers
 _start_variables: dict[str, str] = {}
 
 
 def install() -> None:
     """Makes ``subprocess.Popen`` fork. The server starts with the first program, in the environment of this moment."""
+    global _pytest_pid
+    _pytest_pid = os.getpid()
     _start_variables.update(os.environ)
     subprocess.Popen._execute_child = _execute_child
 
@@ -100,19 +103,25 @@ def bypassed() -> Iterator[None]:
 
 
 def _execute_child(process: subprocess.Popen[Any], *arguments: Any) -> None:
-    global _server
     given = inspect.signature(_exec_child).bind(process, *arguments).arguments
     request = _request_for(given)
-    if request is not None and _server is None and threading.current_thread() is threading.main_thread():
-        _server = _start_server()
-    if request is None or _server is None or not _server.can_start(request.environment):
+    server = _current_server() if request is not None else None
+    if server is None or not server.can_start(request.environment):
         return _exec_child(process, *arguments)
     streams = [given[name] for name in ("p2cread", "c2pwrite", "errwrite")]
     descriptors = [number if stream == -1 else stream for number, stream in enumerate(streams)]
-    process.pid = _server.fork(request, [*descriptors, *given["pass_fds"]])
+    process.pid = server.fork(request, [*descriptors, *given["pass_fds"]])
     process._child_created = True
     pipes = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
     process._close_pipe_fds(*(given[name] for name in pipes))
+
+
+def _current_server() -> ForkServer | None:
+    """Returns the server whose inherited attributes equal the caller's. pytest's main thread starts one if needed."""
+    state = _inherited_state()
+    if state not in _servers and threading.get_native_id() == _pytest_pid:
+        _servers[state] = _start_server()
+    return _servers.get(state)
 
 
 def _request_for(given: Mapping[str, Any]) -> Request | None:
@@ -143,13 +152,13 @@ def _read_at_start(variables: Mapping[str, str]) -> dict[str, str]:
     return {name: variables[name] for name in names}
 
 
-def _inherited_state() -> object:
+def _inherited_state() -> str:
     """Returns the process attributes that children inherit. Forks get the server's, so both must be equal."""
     lines = Path("/proc/thread-self/status").read_text().splitlines()
     status = [line for line in lines if line.startswith(("Umask", "Uid", "Gid", "SigBlk", "SigIgn", "Cpus_allowed"))]
     namespaces = [os.readlink(f"/proc/self/ns/{kind}") for kind in ("mnt", "net", "user", "uts")]
     limits = [resource.getrlimit(kind) for kind in (resource.RLIMIT_AS, resource.RLIMIT_FSIZE, resource.RLIMIT_NOFILE)]
-    return os.getpid(), os.getsid(0), status, namespaces, limits, Path("/proc/self/cgroup").read_text()
+    return repr((os.getpid(), os.getsid(0), status, namespaces, limits, Path("/proc/self/cgroup").read_text()))
 
 
 def _start_server() -> ForkServer:
@@ -182,7 +191,6 @@ def _start_server() -> ForkServer:
 
 
 def main(descriptor: int, parent: int) -> NoReturn:
-    global _server
     die_with(parent)
     _preload()
     variables, connection = dict(os.environ), socket.socket(fileno=descriptor)
@@ -206,8 +214,8 @@ def main(descriptor: int, parent: int) -> NoReturn:
     server_fd = forked_program.renumber_descriptors(
         dict(zip(request.descriptors, descriptors, strict=True)), ours.detach()
     )
-    _server = ForkServer(socket.socket(fileno=server_fd), variables)
-    install()
+    _servers[_inherited_state()] = ForkServer(socket.socket(fileno=server_fd), variables)
+    subprocess.Popen._execute_child = _execute_child
     forked_program.run(request.command)
 
 
