@@ -75,7 +75,9 @@ def test_worker_0s_newcomer_goes_on_where_worker_0_was(servers: str, runner: Run
     "pace", ["local:2", *(pytest.param(pace, marks=pytest.mark.long) for pace in ("quorum:1", "async", "bounded:1"))]
 )
 def test_at_every_pace_a_newcomer_goes_on_where_another_is(pace: str, runner: Runner) -> None:
-    ended = runner.run(SCRIPT, "--pace", pace, args=["1"])
+    # With leases, worker 0 may take so many batches that worker 1 never reaches the step in which it kills itself.
+    options = ["--assign", "round_robin"] if pace == "async" else []
+    ended = runner.run(SCRIPT, "--pace", pace, *options, args=["1"])
     assert ended.code == 0, ended.err + ended.log(1)
     assert (ended.folder / "died").exists()
     words = ended.log(1).splitlines()[-1].split()
