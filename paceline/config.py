@@ -19,6 +19,7 @@ from paceline.paces import MAX_WORKERS, MOST, Pace, Sync, is_number, parse_pace,
 # Most steps that --profile records. A transformer's uncompressed trace takes 0.1 MB per step, worker and layer.
 MAX_PROFILED = 20
 MAX_BATCHES_PER_STEP = 1024  # limit of --batches-per-step; each batch needs a gradient in shared memory
+MAX_VARIABLES_MB = 4000  # limit of --save-variables; msgpack holds at most 4 GiB in one value
 MAX_COMPENSATION = 1e38  # limit of --compensate; a larger factor does not fit into float32
 
 ASSIGNMENTS = ("round_robin", "hash", "random", "block", "lease")
@@ -140,6 +141,8 @@ class Job:
     adapt: str | None = None
     batches_per_step: int | None = None
     audit: float = 0.0
+    save_variables: int = 256
+    allow_changes: bool = False
 
     def __post_init__(self) -> None:
         own = vars(self)  # a frozen dataclass cannot assign to its attributes
@@ -173,6 +176,7 @@ class Job:
             ("profile", 0, MAX_PROFILED),
             ("restarts", 0, MOST),
             ("keep", 1, MOST),
+            ("save_variables", 0, MAX_VARIABLES_MB),
             ("seed", 0, 2**63 - 1),
             ("port", 0, 2**16 - 1),
         ):

@@ -23,8 +23,8 @@ from paceline.cli.output import screen
 from paceline.cli.plan import options_of, plan
 from paceline.cli.run import Engine, require_local
 from paceline.cli.script import chosen
-from paceline.cli.source import file_of
 from paceline.engine.process.machine_load import count_gpus
+from paceline.engine.process.script_source import file_of
 from paceline.errors import ConfigError, HostError, UsageError
 
 

@@ -61,7 +61,7 @@ def _run(order: CoordinatorOrder, opened: contextlib.ExitStack) -> int:
         script = Script(Path(order.script), tuple(order.args))
         job = resolved(order)
         nodes = opened.enter_context(contextlib.closing(_other_nodes(order, job))) if len(order.hosts) > 1 else None
-        resume = _checkpoint(order, nodes, Place(job.run_dir, script.path))
+        resume = _checkpoint(order, nodes, Place(job.run_dir, script.path), None if job.allow_changes else script.args)
         if resume is not None:
             job = resolved(order, directory_of(resume) / "config.toml")
         place = own_address(job.interface) if job.interface is not None else None
@@ -112,12 +112,13 @@ def _run(order: CoordinatorOrder, opened: contextlib.ExitStack) -> int:
             resume=resume,
             roles=lambda job, opened: door.roles(),
             report=order.report,
+            files=order.files,
         )
 
     def before(console: Console) -> None:
         consoles.append(console)
         if resume is not None:
-            announce(resume, console)
+            announce(resume, order.files, console)
         if job.workers > 1 and os.environ.get("PYTHONHASHSEED", "random") in ("", "random"):
             console.say(_HASHES)
         console.say(told(host, "from MASTER_ADDR" if place is None else place.reason, held, insecure=job.insecure))
@@ -137,17 +138,19 @@ def _other_nodes(order: CoordinatorOrder, job: Job) -> OtherNodes:
     return nodes
 
 
-def _checkpoint(order: CoordinatorOrder, nodes: OtherNodes | None, place: Place) -> Loaded | None:
+def _checkpoint(
+    order: CoordinatorOrder, nodes: OtherNodes | None, place: Place, args: tuple[str, ...] | None
+) -> Loaded | None:
     """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run. With PACELINE_RESUME=last, the other
-    nodes are asked for their newest checkpoint too."""
+    nodes are asked for their newest checkpoint too, and only runs with ``args`` count, unless that is None."""
     wanted = os.environ.get(VARIABLE, "")
     if nodes is not None and wanted == LAST:
-        newest = fetch_newest(nodes, place, lambda: _tell_rank_0(order, FETCHING))
+        newest = fetch_newest(nodes, place, lambda: _tell_rank_0(order, FETCHING), args)
         if isinstance(newest, SavedRun):
             print(f"note: run {newest.name!r} is done, so {VARIABLE}={LAST} begins a new one", file=sys.stderr)
             return None
         wanted = str(newest or LAST)
-    return checkpoint_of_variable({VARIABLE: wanted}, place.script, place.folder)
+    return checkpoint_of_variable({VARIABLE: wanted}, place.script, place.folder, args)
 
 
 def _tell_rank_0(order: CoordinatorOrder, word: str, text: str = "") -> None:

@@ -19,7 +19,7 @@ from paceline.cli.output import screen
 MOST_CELLS = 100  # length of the longest line, even if the terminal is wider
 _LABEL_CELLS = 22
 # Groups of options for which ``--help`` lists only the names, without explanations
-_RARE = ("Stopping", "Data", "Tuning", "Servers and scaling", "Several machines", "Output")
+_RARE = ("Restarted scripts", "Stopping", "Data", "Tuning", "Servers and scaling", "Several machines", "Output")
 
 
 def print_help(name: str, *, everything: bool) -> None:

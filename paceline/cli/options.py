@@ -53,6 +53,12 @@ JOB_OPTIONS: OptionTable = {
         "--min-workers N": "keep training while at least N workers are left [default: all; 1 with --hosts]",
         "--hang-timeout S": "replace a worker that blocks the others for S seconds [default: 600]",
     },
+    "Restarted scripts": {
+        "--save-variables MB": "restore up to MB megabytes of the script's variables after a failure or a resume; "
+        "0: none [default: 256]",
+        "--allow-changes": "resume although the data or the job differs from the checkpoint's in a way that may spoil "
+        "the result [default: off]",
+    },
     "Stopping": {
         "--until-loss X": "stop when the loss reaches X [default: off]",
         "--patience N": "stop after N loss checks without improvement, one every 100 steps and after each epoch "

@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
+import msgspec
+
 from paceline import config_file
 from paceline.cli.console import Console
 from paceline.cli.dry_run import dry_run
@@ -18,9 +20,11 @@ from paceline.cli.script import chosen
 from paceline.config import Job
 from paceline.engine.checkpoint.checkpoints import Checkpoints, Loaded
 from paceline.engine.checkpoint.save_times import FIRST_S
+from paceline.engine.process.file_snapshot import DOCUMENT, FileSnapshot, file_changes, listed, take_snapshot
 from paceline.engine.process.program import MODULE
-from paceline.errors import ConfigError, PacelineError, UsageError
+from paceline.errors import ConfigError, PacelineError, UsageError, warning
 from paceline.events import Summary
+from paceline.hosts.starters.saved_runs import is_run_of
 from paceline.report.run_directories import RunFiles, find_run, goes_on, list_runs
 from paceline.run.run_here import run_here
 from paceline.run_lock import is_locked, still_running
@@ -49,31 +53,45 @@ def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Sum
     loaded = _checkpoint(found)
     if show.dry_run:
         return dry_run(job, program, settings, show)
-    before = partial(announce, loaded, done=job if found.status == "done" else None)
+    before = partial(announce, loaded, take_snapshot(program), done=job if found.status == "done" else None)
     if job.engine != "local":
         return train_on_hosts(job, program, show, loaded, before=before)
     return train(job, program, show, partial(engine, resume=loaded), before=before)
 
 
-def checkpoint_of_variable(environment: Mapping[str, str], script: Path, folder: Path) -> Loaded | None:
+def checkpoint_of_variable(
+    environment: Mapping[str, str], script: Path, folder: Path, args: tuple[str, ...] | None = None
+) -> Loaded | None:
     """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run.
 
     The variable is the name of a run in ``folder``, or ``last``. ``last`` selects this script's newest run that has a
-    checkpoint or has finished; if that run has finished, a new run starts. Raises UsageError, ConfigError.
+    checkpoint or has finished; if that run has finished, a new run starts. It skips runs with other arguments than
+    ``args``, unless that is None. Raises UsageError, ConfigError.
     """
     wanted = environment.get(VARIABLE)
     if not wanted:
         return None
     if wanted != LAST:
         return _checkpoint(find_run(folder, wanted))
+    other = None  # the newest unfinished run with other arguments
     for found in reversed(list_runs(folder)):
         is_candidate = found.status == "done" or Checkpoints(found.directory).paths()
-        if is_candidate and _is_readable(found) and _is_of(found, script):
+        if is_candidate and _is_readable(found) and is_run_of(found.directory, script):
+            if not is_run_of(found.directory, script, args):
+                other = other or (found if found.status != "done" else None)
+                continue
             if found.status != "done":
                 return _checkpoint(found)
             print(f"note: run {found.name!r} is done, so {VARIABLE}={LAST} begins a new one", file=sys.stderr)
             return None
-    print(f"note: no run of {script.name} has a checkpoint, so {VARIABLE}={LAST} begins a new one", file=sys.stderr)
+    text = f"note: no run of {script.name} has a checkpoint, so {VARIABLE}={LAST} begins a new one"
+    if other is not None:
+        text = warning(
+            f"no run of {script.name} with these arguments has a checkpoint, so {VARIABLE}={LAST} begins a new one",
+            why=f"run {other.name!r} has one, but had other arguments",
+            fix=f"to continue that run with the new arguments: {VARIABLE}={other.name}, or PACELINE_ALLOW_CHANGES=1",
+        )
+    print(text, file=sys.stderr)
     return None
 
 
@@ -81,16 +99,38 @@ def directory_of(loaded: Loaded) -> Path:
     return loaded.path.parent.parent
 
 
-def announce(loaded: Loaded, console: Console, *, done: Job | None = None) -> None:
-    """Prints the step and time of the checkpoint from which a run resumes. ``done``: the run's settings if the run had
-    already finished, else None."""
-    for warning in loaded.warnings:
-        console.say(f"warning: {warning}; the previous checkpoint is used instead")
+def announce(loaded: Loaded, files: FileSnapshot, console: Console, *, done: Job | None = None) -> None:
+    """Prints the step and time of the checkpoint from which a run resumes, and what has changed since. ``files``: the
+    user's files now. ``done``: the run's settings if the run had already finished, else None."""
+    for damage in loaded.warnings:
+        console.say(f"warning: {damage}; the previous checkpoint is used instead")
     if done is not None:
         limits = [f"--{name} N" for name in ("epochs", "steps") if getattr(done, name) is not None]
         more = f"add {' or '.join(limits)}, where N includes what is finished" if limits else "change its script"
         console.say(f"note: this run had finished. To train longer, {more}")
     console.say(f"continues after step {loaded.step}, saved {loaded.time}")
+    console.say(*changes_since(loaded, files))
+
+
+def changes_since(loaded: Loaded, now: FileSnapshot) -> list[str]:
+    """Returns a warning that names the files and arguments that have changed since the checkpoint, if any have."""
+    try:
+        before = msgspec.convert(loaded.documents.get(DOCUMENT), FileSnapshot)
+    except msgspec.ValidationError:
+        before = FileSnapshot()
+    if not before.script or not now.script:
+        return ["note: this checkpoint has no record of the script's files, so changes since then are not detected"]
+    changes = file_changes(before, now, directory_of(loaded))
+    kinds = {"edited": changes.edited, "new": changes.added, "removed": changes.removed}
+    parts = [f"{listed(names)} ({kind})" for kind, names in kinds.items() if names]
+    if before.args != now.args:
+        old, new = (shlex.join(args) or "none" for args in (before.args, now.args))
+        parts.append(f"the arguments (were: {old}; now: {new})")
+    if not parts:
+        return []
+    why = "the run continues from the checkpoint's weights, with the files and arguments as they are now"
+    fix = "if that is not intended, undo the changes and resume again, or start a new run"
+    return [warning(f"changed since the checkpoint: {'; '.join(parts)}", why=why, fix=fix)]
 
 
 def _checkpoint(found: RunFiles) -> Loaded:
@@ -158,9 +198,3 @@ def _is_readable(found: RunFiles) -> bool:
         print(f"warning: run {found.name!r} is skipped: {why}", file=sys.stderr)
         return False
     return True
-
-
-def _is_of(found: RunFiles, script: Path) -> bool:
-    path = found.directory / "config.toml"
-    known = config_file.load(path).get("script") if path.is_file() else None
-    return isinstance(known, str) and Path(known).resolve() == script.resolve()

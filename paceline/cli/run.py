@@ -27,6 +27,7 @@ from paceline.cli.source import words_by_file
 from paceline.config import Job
 from paceline.engine.checkpoint.checkpoints import Loaded
 from paceline.engine.launcher.merge_traces import TRACE
+from paceline.engine.process.file_snapshot import take_snapshot
 from paceline.engine.process.program import Script
 from paceline.engine.process.signals import heard
 from paceline.errors import Interrupted, PacelineError, UsageError
@@ -141,7 +142,8 @@ def train_on_hosts(
         words = words_by_file(program)
         named = {word.rpartition("=")[2] for word in program.args if os.path.exists(word.rpartition("=")[2])}
         named |= {word for word in set().union(*words.values()) if os.path.exists(word)}
-        cluster = SshHosts(job, resume, files=[*map(str, words)], data=[*map(os.path.abspath, sorted(named))])
+        data = [*map(os.path.abspath, sorted(named))]
+        cluster = SshHosts(job, resume, take_snapshot(program), files=[*map(str, words)], data=data)
 
     def begin(console: Console) -> None:
         before(console)

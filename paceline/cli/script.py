@@ -10,8 +10,9 @@ from pathlib import Path
 
 from paceline.cli.command_line import grouped, misspelt, nearest, split
 from paceline.cli.options import OPTIONS, SWITCHES, RunOptions, flag
-from paceline.cli.source import file_of, reads_arguments, words_of
+from paceline.cli.source import reads_arguments, words_of
 from paceline.engine.process.program import MODULE, Script
+from paceline.engine.process.script_source import file_of
 from paceline.errors import PacelineError, ScriptError, UsageError, warning
 
 

@@ -140,13 +140,17 @@ class AdoptedWorker:
 
     def __init__(self, context: Context, sock: socket.socket, log: int) -> None:
         self.context, self._sock, self._log = context, sock, log
-        self.rank, self.job = context.rank, context.job
+        self.rank, self.job, self.directory = context.rank, context.job, context.directory
         self.is_over = False
         _die_with_the_other_end_of(sock)
 
     @property
     def _worker(self) -> contexts.CurrentWorker:
         return contexts.worker or LocalSeat(self.context)
+
+    def tell(self, text: str) -> None:
+        """Shows the user a message. Raises Closed."""
+        self.context.channel.send(messages.Alarm(text))
 
     def printed(self, data: bytes) -> None:
         """Writes the script's output to the worker's log. Any thread may call it."""

@@ -25,6 +25,7 @@ from paceline.engine.checkpoint.checkpoints import Checkpoints
 from paceline.engine.checkpoint.keeping import random_states
 from paceline.engine.checkpoint.safetensors import Tensor
 from paceline.engine.epochs import past_sums
+from paceline.engine.process.file_snapshot import DOCUMENT, FileSnapshot
 from paceline.errors import ConfigError, HostError
 from paceline.hosts.links.worker_link import STOPPED
 from paceline.params.packing import Tensors, pack
@@ -49,8 +50,8 @@ class LastStep:
     with an empty line on success, else with the reason, and then exits.
     """
 
-    def __init__(self, seat: Caller, hand: socket.socket) -> None:
-        self._seat, self._hand = seat, hand
+    def __init__(self, seat: Caller, hand: socket.socket, files: FileSnapshot) -> None:
+        self._seat, self._hand, self._files = seat, hand, files.without_contents()
         self._position: mirrors.Position | None = None  # the position in the data after the last step applied here
         self._script: tuple[dict[str, Any], Tensors] | None = None  # the script's state after the last step
         self._stepped = set[int]()  # optimizers whose ``step()`` the script has called since its last batch
@@ -113,7 +114,7 @@ class LastStep:
         own, tensors = self._finish_batch(state["step"])
         own |= {"random": pack(random_states(), tensors, "random"), "look": [0.0, 0.0], "pass_samples": {}}
         files = {stem: _stored(group) for stem, group in (groups | {"worker-0": tensors}).items()}
-        Checkpoints(folder).write(state["step"], files, {"state": state, "worker-0": own})
+        Checkpoints(folder).write(state["step"], files, {"state": state, "worker-0": own, DOCUMENT: self._files})
         (folder / past_sums.NAME).write_bytes(self._sums[: position.sums_end])
         if not _are_at(copies, state):  # the parameters changed during the write: the coordinator was still alive
             raise HostError(_BEHIND)

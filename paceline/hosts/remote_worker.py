@@ -8,6 +8,7 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 
+from paceline.engine.process.file_snapshot import FileSnapshot
 from paceline.engine.worker.worker import Worker
 from paceline.hosts.last_step import LastStep
 from paceline.hosts.remote_seat import RemoteSeat
@@ -21,7 +22,7 @@ class RemoteWorker:
 
     def __init__(self, seat: RemoteSeat) -> None:
         self.worker, self._seat, self._line = Worker(seat), seat, seat.line
-        self.rank, self.job = seat.rank, seat.job
+        self.rank, self.job, self.directory, self.tell = seat.rank, seat.job, seat.directory, seat.tell
 
     @property
     def is_over(self) -> bool:
@@ -29,12 +30,12 @@ class RemoteWorker:
         coordinator or a server is lost."""
         return self._line.is_over
 
-    def stand_by(self, hand: socket.socket) -> None:
+    def stand_by(self, hand: socket.socket, files: FileSnapshot) -> None:
         """Makes this worker save a checkpoint of the last step if the coordinator's machine is lost.
 
         ``hand``: the socket on which this machine's agent process requests that. Call this before the script runs.
         """
-        self._seat.last_step = LastStep(self._seat, hand)
+        self._seat.last_step = LastStep(self._seat, hand, files)
 
     def printed(self, data: bytes) -> None:
         """Sends the script's output to the worker's log on the coordinator's host. Any thread may call this."""

@@ -227,3 +227,16 @@ def test_another_machine_stops_the_run(two: Machines) -> None:
     two.await_steps(0, 1)
     two.finish()
     assert resumed.end().code == 0
+
+
+def test_after_a_takeover_workers_have_the_files_of_the_start(two: Machines) -> None:
+    script = two.disks[0] / "train.py"
+    for disk in two.disks:
+        (disk / "train.py").write_text(script.read_text().replace("lr=1.0", "lr=json.load(open('rate.json'))"))
+        (disk / "rate.json").write_text("5.0")
+    (two.disks[0] / "rate.json").write_text("1.0" + " " * 900_000)  # more than a pipe holds
+    two.run()
+    (two.disks[1] / "train.py").write_text("raise SystemExit('edited')")
+    two.lose(0)
+    two.await_coordinator(1)
+    two.finish()

@@ -54,7 +54,7 @@ def test_checkpoints_come_by_the_clock(pace: str, runner: Runner) -> None:
     assert ended.code == 130, ended.err
     checkpoints = Checkpoints(ended.directory)
     for path in checkpoints.paths():
-        assert checkpoints.load(path).documents.keys() == {"state", "worker-0", "worker-1"}
+        assert checkpoints.load(path).documents.keys() == {"state", "script", "worker-0", "worker-1"}
 
 
 @pytest.mark.long

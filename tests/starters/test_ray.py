@@ -11,6 +11,7 @@ import pytest
 from tests.support.hosts.ray_nodes import COUNT, a_third_worker_joins, node
 from tests.support.hosts.scripts import TRAIN
 from tests.support.hosts.stage_scripts import KILLING, parameters
+from tests.support.processes.edited_script import write_project
 from tests.support.processes.kills import COUNTING, FOREVER
 from tests.support.processes.runner import Runner
 
@@ -150,3 +151,12 @@ def test_a_run_that_loses_a_stage_returns_to_its_checkpoint_by_itself(runner: Ru
     runner.python("train.py")  # alone it kills nothing any more
     for a, b in zip(spread, parameters(runner), strict=True):
         assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
+
+
+@pytest.mark.long
+def test_a_new_actor_trains_the_program_of_the_start(runner: Runner, cluster: Any) -> None:
+    write_project(runner)
+    cluster.add_node(**node(1))
+    ended = runner.run("train.py", "--engine", "ray", "--ray-address", cluster.address, "--workers", "2")
+    said = ended.out + ended.err
+    assert (ended.code, "learnt 1.00" in said, "note: settings.json is different" in said) == (0, True, True), said

@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.hosts.scripts import COUNT, FOREVER, TRAIN, counts
 from tests.support.processes import standing
+from tests.support.processes.edited_script import write_project
 from tests.support.processes.kills import COUNTING
 from tests.support.processes.left_out_script import SCRIPT as LEAVING_OUT
 from tests.support.processes.runner import Runner, Running
@@ -291,3 +292,24 @@ def test_a_run_that_is_resumed_goes_on_to_the_bit(runner: Runner) -> None:
     assert (told.code, other.end().code) == (0, 0), told.err
     assert "continues after step 15" in told.err
     assert numbers(told) == expected
+
+
+@pytest.mark.slow
+def test_restarted_ranks_name_the_files_that_were_edited(runner: Runner) -> None:
+    write_project(runner)
+    ended = torchrun(runner, "--max-restarts", "1", "train.py").end()
+    said = ended.out + ended.err
+    assert said.count("has another version of train.py, src/common.py, settings.json than rank 0 had") == 1, said
+
+
+@pytest.mark.slow
+def test_last_continues_only_a_run_with_the_same_arguments(runner: Runner) -> None:
+    write_project(runner)
+    variables = {"PACELINE_RESUME": "last", "PACELINE_CHECKPOINT_EVERY": "5"}
+    assert torchrun(runner, "train.py", "first", **variables).end().code != 0
+    other = torchrun(runner, "train.py", "second", PACELINE_STEPS="1", **variables).end()
+    assert "with these arguments has a checkpoint" in other.err
+    assert "continues after step" not in other.out + other.err
+    shutil.rmtree(max((runner.folder / "runs").iterdir()))
+    allowed = torchrun(runner, "train.py", "second", PACELINE_ALLOW_CHANGES="1", **variables).end()
+    assert "(edited); the arguments (were: first; now: second)" in allowed.out + allowed.err

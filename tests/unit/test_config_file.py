@@ -98,7 +98,9 @@ def test_what_is_dumped_is_loaded_the_same(
 
     assert loaded.pop("script", None) == script
     assert loaded.pop("args", ()) == (args if script is not None else ())
-    expected = {field.name: getattr(job, field.name) for field in dataclasses.fields(job)}
+    expected = {
+        field.name: getattr(job, field.name) for field in dataclasses.fields(job) if field.name != "allow_changes"
+    }
     assert loaded == {key: value for key, value in expected.items() if value is not None}
     assert Job(**loaded) == job  # type: ignore[arg-type]
 
@@ -144,6 +146,7 @@ def test_none_is_left_out_and_the_rest_is_plain_toml() -> None:
         'run_dir = "runs"',
         "profile = 0",
         "audit = 0.0",
+        "save_variables = 256",
     ]
 
 

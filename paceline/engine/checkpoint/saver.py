@@ -58,6 +58,7 @@ class Saver:
         self._next: _Gathered | None = None
         self._thread: threading.Thread | None = None
         self.rows: RowHolder | None = None  # connection to the embedding servers, if the run has any
+        self.documents: dict[str, Any] = {}  # the launcher's own files, which every checkpoint gets
         self._said: list[tuple[str, str]] = []
 
     def add_part(self, rank: int, part: messages.CheckpointPart, fd: int) -> None:
@@ -129,7 +130,7 @@ class Saver:
         is_optional = self.is_automatic
         try:
             with self._files_of_rows(gathered) as rows:
-                contents = gathered.step, gathered.tensors, gathered.documents
+                contents = gathered.step, gathered.tensors, gathered.documents | self.documents
                 path = self._checkpoints.write(*contents, is_optional=is_optional, streamed=rows)
         except PacelineError as error:
             if not (is_optional and self._has_failed):

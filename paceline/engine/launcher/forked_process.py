@@ -34,6 +34,7 @@ from paceline.engine.process.kernel_attributes import die_with, name_process
 from paceline.engine.process.loader_processes import keep_loaders
 from paceline.engine.process.script_signals import Termination, keep_handlers
 from paceline.engine.process.setup import Setup
+from paceline.engine.process.snapshot_reads import read_from
 from paceline.engine.process.user_traceback import user_traceback
 from paceline.engine.worker.local_seat import LocalSeat
 from paceline.engine.worker.script_errors import explained
@@ -99,6 +100,9 @@ def main(
 
 def _live(forked: ForkArguments) -> None:
     context = forked.context
+    read_from(
+        forked.setup.files, context.directory, context.called, lambda text: context.channel.send(messages.Alarm(text))
+    )
     its = forked.setup.roles.get(context.role)
     if its is not None:
         module, _, name = its.function.partition(":")

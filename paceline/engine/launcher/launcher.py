@@ -30,6 +30,7 @@ from paceline.engine.launcher.scale_answers import ScaleAnswers
 from paceline.engine.launcher.scale_requests import ScaleSocket
 from paceline.engine.launcher.user_reports import Failure, UserReports
 from paceline.engine.launcher.watch import DeadlockCheck, IdleWatch, Whose
+from paceline.engine.process.file_snapshot import DOCUMENT
 from paceline.engine.process.setup import Setup, decode_job
 from paceline.engine.steps.metrics import seconds_a_step
 from paceline.memory import segment
@@ -73,6 +74,7 @@ class Launcher:
         coordinator.parties = tuple(job.parties)
         self._coordinator, self._answers = coordinator, ScaleAnswers(job, coordinator)
         self._saver = Saver(Checkpoints(reports.directory, job.keep or 2), job.workers, reports.note, first_saved(job))
+        self._saver.documents[DOCUMENT] = setup.files.without_contents()
         self._checks, self._rows = ScriptChecks(), RowReports(self._saver, setup.resume)
         self._stops = 0  # number of handled requests to stop the run
         self._abandoned = ""  # why another thread has asked to end the run as failed; "" if none has

@@ -34,6 +34,7 @@ from paceline.engine.launcher.recorder import new_directory
 from paceline.engine.launcher.run_files import begins_in, overwrite
 from paceline.engine.launcher.user_reports import RecordQueue, UserReports
 from paceline.engine.process import allocator
+from paceline.engine.process.file_snapshot import FileSnapshot, take_snapshot
 from paceline.engine.process.program import GROUP, PARTIES, ROWS, SERVERS, LaunchedFunction, Script
 from paceline.engine.process.setup import Role, Setup, encode_job
 from paceline.memory import segment
@@ -63,13 +64,14 @@ def run_local(
     roles: Roles = lambda job, opened: {},
     report: int | None = None,
     directory: Path | None = None,
+    files: FileSnapshot | None = None,
 ) -> events.Summary:
     """Runs ``program`` with ``job.workers`` workers on this machine, and blocks until all processes have ended.
 
     ``resume``: continue from this checkpoint, in the directory of the run that wrote it. ``asked``: the job as the user
     specified it, if ``job`` was adapted to the machine. ``watch``: called in this thread with each progress record.
     ``report``: a pipe that tells the caller which remote processes connect. ``directory``: the run's directory, if the
-    caller has created it.
+    caller has created it. ``files``: the snapshot of the user's files, if the caller has taken it.
 
     If the run fails, raises a PacelineError after all processes have ended, such as ScriptError with the user's
     traceback.
@@ -109,6 +111,7 @@ def run_local(
             trained=trained_before(documents["state"], job) if documents is not None else (),
             roles=dict(roles(job, opened)),
             scalings=first_scalings(job.begin_with, documents),
+            files=files or take_snapshot(program),
         )
         payload = _payload(program) if isinstance(program, LaunchedFunction) else report
         if payload is not None:

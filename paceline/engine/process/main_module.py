@@ -7,6 +7,7 @@ and leaves ``__file__`` relative.
 from __future__ import annotations
 
 import builtins
+import io
 import os
 import runpy
 import sys
@@ -32,7 +33,9 @@ def run(script: str, args: Sequence[str]) -> None:
     else:
         file = os.path.abspath(script)
         vars(main).update(__file__=file, __cached__=None, __loader__=SourceFileLoader("__main__", file))
-        exec(compile(Path(script).read_bytes(), file, "exec", dont_inherit=True), vars(main))
+        with io.open_code(file) as source:
+            content = source.read()
+        exec(compile(content, file, "exec", dont_inherit=True), vars(main))
 
 
 def import_folder(script: str) -> str:

@@ -9,6 +9,7 @@ import msgspec
 
 from paceline.config import Job
 from paceline.data.trained import TrainedBatches
+from paceline.engine.process.file_snapshot import FileSnapshot
 from paceline.engine.process.table_scalings import Scalings
 from paceline.paces import parse_pace
 
@@ -38,6 +39,7 @@ class Setup(msgspec.Struct, frozen=True):
     ] = ()  # for each loader, the batches trained on before the checkpoint
     roles: dict[str, Role] = {}  # "worker", "server" or "party" -> the function that replaces the default one
     scalings: Scalings = {}  # feature scaling (``Table.fit``) saved with the initial weights
+    files: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
 
     @property
     def command(self) -> list[str]:

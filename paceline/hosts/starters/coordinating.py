@@ -168,6 +168,7 @@ class Coordination:
             roles=lambda job, opened: door.roles(),
             report=writable,
             directory=order.directory,
+            files=order.files,
         )
 
 

@@ -9,10 +9,11 @@ import secrets
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import msgspec
 
@@ -105,7 +106,11 @@ def start_process(
     command = [*python, "-P", "-c", code]
     process = subprocess.Popen([*over, in_any_shell(*command)] if over else command, stdin=subprocess.PIPE, **options)
     assert process.stdin is not None
-    with suppress(BrokenPipeError):
-        process.stdin.write(msgspec.json.encode(order))
-        process.stdin.close()
+    # An order with the user's files does not fit into the pipe, and the process may read it only a minute later.
+    threading.Thread(target=_write_all, args=(process.stdin, msgspec.json.encode(order)), daemon=True).start()
     return process
+
+
+def _write_all(pipe: IO[bytes], data: bytes) -> None:
+    with suppress(BrokenPipeError), pipe:
+        pipe.write(data)

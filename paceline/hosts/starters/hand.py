@@ -229,7 +229,9 @@ class Hand:
 
     def _start(self, start: Start) -> None:
         if start.machine == self._me:
-            process = self._last_step.start(start.task) if start.task.is_standby else start_worker(start.task)
+            files = self._order.files.for_other_machines(decode_job(self._order.job))
+            task = replace(start.task, files=files, directory=os.path.abspath(self._order.directory))
+            process = self._last_step.start(task) if task.is_standby else start_worker(task)
             self._workers.add(start.task.number, start.attempt, process)
         elif self._line is not None and not self._links.send(start.machine, replace(start, term=self._rules.term)):
             self._line.send(Over(start.task.number, start.attempt, NOT_REACHED, "its machine does not answer"))

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from paceline.engine.process.file_snapshot import FileSnapshot
 from paceline.hosts.starters.ray_actors import ActorTask
 from paceline.protocol.hosts.succession import Term
 from paceline.protocol.messages import Number
@@ -47,6 +48,7 @@ class Order(msgspec.Struct, frozen=True):
     addresses: tuple[Address | None, ...]  # by machine: where its agent listens; None if not known yet
     me: int = 0
     folder: str = ""  # the agent's working directory; empty until the agent runs
+    files: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
 
     @property
     def directory(self) -> Path:

@@ -29,6 +29,7 @@ import msgspec
 from paceline.config import Job
 from paceline.engine.checkpoint.checkpoints import Checkpoints, Loaded
 from paceline.engine.launcher.run_local import hash_seed, run_local
+from paceline.engine.process.file_snapshot import FileSnapshot, take_snapshot
 from paceline.engine.process.program import Script
 from paceline.engine.process.signals import heard
 from paceline.errors import ConfigError, HostError, Interrupted, PacelineError, ServerLost, WorkersLost
@@ -52,6 +53,7 @@ class RayCluster:
         self._opened, self._prepared = contextlib.ExitStack(), contextlib.ExitStack()
         self._directory: Path | None = None  # the run's directory; None until the run has begun
         self._summary: Summary | None = None
+        self._files = FileSnapshot()  # the user's files; a restart from a checkpoint uses the same ones
         self._losses = 0  # how many servers or pipeline stages were lost since the last checkpoint
         self._wanted = 0  # how many workers were requested, if there was no room for all; else 0
 
@@ -105,6 +107,7 @@ class RayCluster:
     def run(self, job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         """Runs the job, and restarts it from a checkpoint if a server or pipeline stage is lost."""
         key = "" if job.insecure else self._opened.enter_context(own_key(os.environ))
+        self._files = take_snapshot(program)
         try:
             # Ray's messages go to stderr, since another program may read standard output. SIGTERM acts as Ctrl-C, also
             # while the run restarts.
@@ -139,6 +142,7 @@ class RayCluster:
                 self._directory = actors.directory = Path(record.directory)
             watch(record)
 
+        actors.files = self._files.for_other_machines(job)
         actors.start()
         try:
             return run_local(
@@ -150,6 +154,7 @@ class RayCluster:
                 asked=self._job,
                 roles=lambda job, opened: door.roles(),
                 report=writable,
+                files=self._files,
             )
         finally:
             actors.close()

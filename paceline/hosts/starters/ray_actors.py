@@ -21,6 +21,7 @@ import msgspec
 
 from paceline.config_values import parse_layout
 from paceline.engine.launcher.scale_requests import ask
+from paceline.engine.process.file_snapshot import FileSnapshot
 from paceline.engine.process.program import MODULE, Script
 from paceline.errors import ConfigError, HostError, PacelineError, ScriptError, ServerLost, WorkersLost
 from paceline.events import RunInfo
@@ -58,13 +59,16 @@ class ActorTask(msgspec.Struct, frozen=True):
     hosts: tuple[str, ...] = ()  # by rank: the host of each worker, if several hosts average gradients
     gpu: int = 0  # the worker's local rank, which selects its GPU
     is_standby: bool = False  # True if this worker saves the last step when the coordinator's machine is lost
+    files: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
+    directory: str = ""  # the run's directory on the process's machine; empty if that has none of its own
 
 
 class Actor:
-    def run(self, task: bytes, folder: str) -> tuple[int, str]:
+    def run(self, task: bytes, folder: str, files: bytes) -> tuple[int, str]:
         """Runs a process to its end. Returns its exit code and its last output. ``folder``: the driver's working
-        directory, which may have the script on this node too."""
+        directory, which may have the script on this node too. ``files``: the encoded snapshot of the user's files."""
         program, there = msgspec.json.decode(task, type=ActorTask), (folder, os.getcwd())
+        program = msgspec.structs.replace(program, files=msgspec.msgpack.decode(files, type=FileSnapshot))
         if program.script == MODULE:
             package = program.args[0].partition(".")[0]
             # If neither the driver's nor this node's working directory has the package, assume that it is installed.
@@ -123,6 +127,7 @@ class Actors(threading.Thread):
         self._ray, self._room, self._job, self._key = ray, room, room.job, key
         self._hash_seed = hash_seed
         self._door, self._program = door, program
+        self.files = FileSnapshot()  # the user's files, for each new process; set before the thread starts
         self._actor = ray.remote(max_restarts=0)(Actor)
         self._report, self._unread = report, b""
         self._running: dict[_Member, _Running] = {}
@@ -208,8 +213,9 @@ class Actors(threading.Thread):
             seed=job.seed,
         )
         # Ray sends a method's arguments only to the actor's process, so the job key in ``task`` stays secret. A
-        # constructor's arguments and environment variables would be stored and shown by Ray's control service.
-        ended = actor.run.remote(msgspec.json.encode(task), os.getcwd())
+        # constructor's arguments and environment variables would be stored and shown by Ray's control service. Large
+        # arguments go through Ray's object store, so the files are an argument of their own.
+        ended = actor.run.remote(msgspec.json.encode(task), os.getcwd(), msgspec.msgpack.encode(self.files))
         self._running[member] = _Running(actor, ended, tries)
 
     def _end_actor(self, member: _Member) -> None:

@@ -12,6 +12,7 @@ import socket
 import sys
 import threading
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, NoReturn
 
 import msgspec
@@ -22,6 +23,7 @@ from paceline.engine.process import context as contexts
 from paceline.engine.process import main_module
 from paceline.engine.process.devices import take_own
 from paceline.engine.process.kernel_attributes import die_with, name_process
+from paceline.engine.process.snapshot_reads import read_from
 from paceline.errors import ConfigError, HostError, PacelineError, ScriptError
 from paceline.hosts.adopted_worker import AdoptedWorker
 from paceline.hosts.allreduce.topology import Topology
@@ -36,6 +38,7 @@ from paceline.network.job_key import JobKey, job_key
 _CHUNK = 1 << 15
 _CONNECT = timedelta(seconds=30)
 _LAST_S = 2.0  # time limit for sending the last output
+_OWN_DATA = "with --data own, each machine reads its own files, except for modules"
 
 
 def main(parent: int, hand: int = -1) -> NoReturn:
@@ -51,10 +54,12 @@ def main(parent: int, hand: int = -1) -> NoReturn:
         if task.is_server:
             torch.set_num_threads(task.threads)
             sys.path.insert(0, main_module.import_folder(task.script))  # the script's folder may define the optimizer
+            read_from(task.files, None, f"server {task.number}")
             be_server(task.number, door.job, (door.host, task.port), key, ends_all=False)
         place = _stage_place(task, key) if task.stages > 1 else None
         if place is not None and place.stage:
             contexts.place = StageScript(place), None
+            read_from(task.files, None, f"stage {task.stage} of worker {task.number}")
             _prepare(task, task.seed)
             main_module.run(task.script, task.args)
             sys.exit(0)
@@ -64,7 +69,7 @@ def main(parent: int, hand: int = -1) -> NoReturn:
         sys.stderr.write(f"error: {error}\n")
         sys.exit(error.exit_code)
     if hand >= 0 and isinstance(worker, RemoteWorker):
-        worker.stand_by(socket.socket(fileno=hand))
+        worker.stand_by(socket.socket(fileno=hand), task.files)
     life = ExitHandler(worker, None)
     try:
         stages = None if place is None else Stages(place)
@@ -77,6 +82,10 @@ def main(parent: int, hand: int = -1) -> NoReturn:
     output.begin()
     contexts.place = worker.context if isinstance(worker, AdoptedWorker) else worker.worker, stages
     name_process(f"paceline:w{task.number}", [str(task.script), *task.args])
+    why_not = _OWN_DATA if worker.job.data == "own" else ""
+    read_from(
+        task.files, Path(task.directory or worker.directory), f"worker {task.number}", worker.tell, why_not=why_not
+    )
     _prepare(task, worker.job.seed)
     try:
         main_module.run(task.script, task.args)

@@ -40,6 +40,8 @@ _PATIENCE = LinkLimits(heartbeat_s=2.0, silence_s=30.0, give_up_s=5.0)
 class WhichRuns(msgspec.Struct, frozen=True, tag="which"):
     """The coordinator asks a node for its newest saved run of the script. The node answers with ``Has``."""
 
+    args: tuple[str, ...] | None = None  # only runs with these arguments count; None: all do
+
 
 class Has(msgspec.Struct, frozen=True, tag="has"):
     run: SavedRun | None

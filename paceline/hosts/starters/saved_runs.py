@@ -50,15 +50,24 @@ class Source:
     step: int
 
 
-def newest_run(folder: Path, script: Path) -> SavedRun | None:
-    """Returns the newest run of ``script`` that has a checkpoint or is done. Skips runs that cannot be read."""
+def newest_run(folder: Path, script: Path, args: tuple[str, ...] | None = None) -> SavedRun | None:
+    """Returns the newest run of ``script`` that has a checkpoint or is done. Skips runs that cannot be read, and
+    those with other arguments than ``args``, unless that is None."""
     found = []
     for info in folder.glob("*/run.json"):
         with suppress(PacelineError, OSError):
-            known = config_file.load(info.with_name("config.toml")).get("script")
-            if isinstance(known, str) and Path(known).resolve() == script.resolve():
+            if is_run_of(info.parent, script, args):
                 found.append(_described(info.parent))
     return max((run for run in found if run.checkpoints or run.done_steps is not None), key=_age, default=None)
+
+
+def is_run_of(directory: Path, script: Path, args: tuple[str, ...] | None = None) -> bool:
+    """True if the run has trained ``script``, with ``args`` unless that is None. Raises UsageError, ConfigError."""
+    path = directory / "config.toml"
+    settings = config_file.load(path) if path.is_file() else {}
+    known = settings.get("script")
+    is_same = isinstance(known, str) and Path(known).resolve() == script.resolve()
+    return is_same and args in (None, settings.get("args", ()))
 
 
 def sources(runs: Mapping[int, SavedRun]) -> list[Source]:

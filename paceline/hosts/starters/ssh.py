@@ -23,6 +23,7 @@ from paceline.config import NEVER, Job
 from paceline.engine.checkpoint.checkpoints import Loaded
 from paceline.engine.launcher.recorder import new_directory
 from paceline.engine.launcher.run_local import hash_seed
+from paceline.engine.process.file_snapshot import FileSnapshot
 from paceline.engine.process.program import Script
 from paceline.engine.process.setup import encode_job
 from paceline.events import Record, Summary
@@ -42,8 +43,11 @@ _HAND_S = 10.0  # time limit for this machine's agent to tell the other machines
 class SshHosts:
     """The hosts of one run. Call ``open`` first and ``close`` at the end."""
 
-    def __init__(self, job: Job, resume: Loaded | None, *, files: list[str], data: list[str]) -> None:
+    def __init__(
+        self, job: Job, resume: Loaded | None, snapshot: FileSnapshot, *, files: list[str], data: list[str]
+    ) -> None:
         """``files``: the script and its modules. ``data``: other files and folders that the script may read."""
+        self._snapshot = snapshot
         self._job, self._resume, self._files, self._data = job, resume, files, data
         self._hosts = ssh_hosts.host_of_each(job.hosts or "")
         self._here = ssh_hosts.names_of_this_machine()
@@ -134,6 +138,7 @@ class SshHosts:
             fewest=fewest,
             has_standby=can_continue and job.standby != "none",
             addresses=((self._address, self._for_hands.getsockname()[1]), *[None] * (len(machines) - 1)),
+            files=self._snapshot,
         )
 
     def _reach(self, order: Order) -> subprocess.Popen[bytes]:

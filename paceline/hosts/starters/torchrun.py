@@ -24,14 +24,20 @@ from concurrent.futures import Future
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 from typing import Any, TypeAlias
+
+from msgspec.structs import replace
 
 from paceline.engine.process.context import Context
 from paceline.engine.process.devices import check_own
+from paceline.engine.process.file_snapshot import PROGRAM, file_changes, listed
+from paceline.engine.process.snapshot_reads import read_from
 from paceline.engine.worker.worker import Worker
-from paceline.errors import ConfigError, HostError, PacelineError
+from paceline.errors import ConfigError, HostError, PacelineError, warning
 from paceline.hosts.adopted_worker import AdoptedWorker
 from paceline.hosts.allreduce.topology import Topology
+from paceline.hosts.remote_worker import RemoteWorker
 from paceline.hosts.servers.remote_server import be_server
 from paceline.hosts.starters import rendezvous, torchrun_coordinator, torchrun_node
 from paceline.hosts.starters.coordinator_address import is_insecure
@@ -42,6 +48,7 @@ from paceline.memory.borrow import this_host
 from paceline.network.job_key import FILE_VARIABLE, JobKey, job_key, read_job_key
 
 _served: list[Any] = []  # the store that rank 0 serves without torchrun; kept alive for restarted ranks
+_ONLY_COMPARED = "torchrun starts the script, so paceline can only compare files"
 RankRole: TypeAlias = "tuple[Worker | Context | StageScript, Stages | None]"
 
 
@@ -53,6 +60,7 @@ def join(options: Mapping[str, Any]) -> RankRole:
     server or has nothing to do, raises SystemExit at the end of the run.
     """
     rank = TorchrunRank.read(os.environ)
+    torchrun_coordinator.own_files()  # before the wait for other ranks, in which the files may be edited
     try:
         insecure = is_insecure(os.environ) or bool(options.get("insecure"))
         given = _key(rank, insecure=insecure)
@@ -115,11 +123,26 @@ def _connect_to(
     if "LOCAL_RANK" in os.environ:
         check_own(int(os.environ["LOCAL_RANK"]))
     worker = meet(number, before, job, (coordinator.host, coordinator.ports[number]), key, around)
+    _compare_files(coordinator, worker)
     stages = None if place is None else Stages(place)
     terminated_s = SEEN_FROM_AFAR_S if rank.restarts and not rank.is_one_host else SEEN_S
     begun_by = coordinator if rank.rank == 0 else None
     ExitHandler(worker, begun_by, terminated_s=terminated_s, may_come_again=rank.restarts).begin()
     return worker.context if isinstance(worker, AdoptedWorker) else worker.worker, stages
+
+
+def _compare_files(coordinator: TorchrunCoordinator, worker: RemoteWorker | AdoptedWorker) -> None:
+    """Warns if this worker's files differ from those with which rank 0 has started the run, or if they change later."""
+    own = replace(torchrun_coordinator.own_files(), taken_ns=coordinator.files.taken_ns)
+    directory, who = Path(coordinator.directory), f"worker {worker.rank}"
+    edited = file_changes(coordinator.files, own, directory).edited
+    names = [name for name in edited if name.endswith(PROGRAM) or worker.job.data != "own"]
+    is_first_here = "TORCHELASTIC_RUN_ID" not in os.environ or os.environ.get("LOCAL_RANK") == "0"
+    if names and is_first_here:  # torchrun starts and restarts all ranks of a machine together
+        what = f"{who} has another version of {listed(names)} than rank 0 had when the run started"
+        fix = "put the same files on all machines, and start again; edit only a copy while a job runs"
+        worker.tell(warning(what, why=_ONLY_COMPARED, fix=fix))
+    read_from(own, directory, who, worker.tell, why_not=_ONLY_COMPARED)
 
 
 def _key(place: TorchrunRank, *, insecure: bool) -> JobKey | None:

@@ -18,13 +18,16 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cache
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from paceline.engine.process.file_snapshot import FileSnapshot, take_snapshot
+from paceline.engine.process.program import Script
 from paceline.errors import HostError, PacelineError
 from paceline.events import RunInfo
 from paceline.hosts.links.proxy_door import WAITS
@@ -60,6 +63,7 @@ class CoordinatorOrder:
     job: str
     starter: int
     report: int  # file descriptor on which the coordinator and its proxies report that they are ready
+    files: FileSnapshot = field(default_factory=FileSnapshot)  # rank 0's files, without contents
 
 
 class TorchrunCoordinator(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,6 +86,7 @@ class TorchrunCoordinator(msgspec.Struct, frozen=True, kw_only=True):
     failure: messages.Failed | None = None  # the error if the coordinator could not start
     directory: str = ""  # the run's directory
     hosts: list[str] = []  # each rank's host when the coordinator was started
+    files: FileSnapshot = FileSnapshot()  # rank 0's files when the coordinator was started, without contents
 
     @property
     def server_hosts(self) -> list[str]:
@@ -368,6 +373,7 @@ def _start_process(
         job=os.urandom(8).hex(),
         starter=os.getpid(),
         report=writable,
+        files=own_files(),
     )
     # A new session, so that signals to the ranks' process group do not reach the coordinator.
     process = start_process(_MODULE, order, pass_fds=(writable,), env=environment, start_new_session=True)
@@ -383,7 +389,13 @@ def _start_process(
 
     found = _read_report(process, readable, pass_on)
     process.returncode = 0  # so that Popen does not wait for the process: ``TorchrunCoordinator.wait`` does
-    return msgspec.structs.replace(found, number=number, key_file=key_file, hosts=hosts)
+    return msgspec.structs.replace(found, number=number, key_file=key_file, hosts=hosts, files=order.files)
+
+
+@cache
+def own_files() -> FileSnapshot:
+    """Returns the hashes of this process's script, modules and small files, as they were at the first call."""
+    return take_snapshot(Script(Path(sys.argv[0]).resolve(), tuple(sys.argv[1:]))).without_contents()
 
 
 def _read_report(

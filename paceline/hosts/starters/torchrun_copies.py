@@ -67,21 +67,23 @@ class OtherNodes:
             self._changed.notify_all()
 
 
-def fetch_newest(nodes: OtherNodes, place: Place, progress: Callable[[], None]) -> Path | SavedRun | None:
+def fetch_newest(
+    nodes: OtherNodes, place: Place, progress: Callable[[], None], args: tuple[str, ...] | None = None
+) -> Path | SavedRun | None:
     """Finds the script's newest run on any node. Fetches the run's files and its newest intact checkpoint.
 
     Returns the directory of the fetched run. If another node reports that the run has finished, returns that run's
-    description. Returns None if no other node has anything newer. Calls ``progress`` while data arrives. Raises
-    HostError, ConfigError, UsageError.
+    description. Returns None if no other node has anything newer. Calls ``progress`` while data arrives. ``args``:
+    only runs with these arguments count; None: all do. Raises HostError, ConfigError, UsageError.
     """
     if missing := nodes.await_all(CONNECT_S):
         what = f"{missing} of the other nodes did not say within {CONNECT_S:g} s which checkpoints they have"
         _warn(what, why="the run may continue from an older checkpoint, or begin anew", fix=nodes.fix)
     links = {link.link.peer.rank: link for link in nodes.connected()}
     for link in links.values():
-        link.send(WhichRuns())
+        link.send(WhichRuns(args))
     runs = {rank: link.receive(Has).run for rank, link in links.items()}
-    runs[0] = saved_runs.newest_run(place.folder, place.script)
+    runs[0] = saved_runs.newest_run(place.folder, place.script, args)
     sources = saved_runs.sources({rank: run for rank, run in runs.items() if run is not None})
     if all(source.rank == 0 for source in sources):
         return None

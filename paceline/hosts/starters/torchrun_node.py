@@ -94,8 +94,8 @@ class Node:
             message = link.next(WhichRuns | FetchRun | ProbeFolder | RunContents, None).message
             self._is_busy = True
             match message:
-                case WhichRuns():
-                    self._named = newest_run(self._place.folder, self._place.script)
+                case WhichRuns(args=args):
+                    self._named = newest_run(self._place.folder, self._place.script, args)
                     link.send(Has(self._named))
                 case FetchRun(checkpoint=checkpoint):
                     self._send(link, checkpoint)

@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from paceline.engine.checkpoint.checkpoints import Checkpoints
+from paceline.engine.process.file_snapshot import FileSnapshot
 from paceline.hosts.last_step import LastStep
 from tests.support.jobs.driver import run_job
 
@@ -27,7 +28,7 @@ def test_kept_values_are_those_of_the_last_step(reads: str, tmp_path: Path) -> N
     def body(run: Any) -> None:
         seat = seats[run.rank] = run.worker.seat
         if run.rank == 1:
-            seat.last_step = LastStep(seat, its)
+            seat.last_step = LastStep(seat, its, FileSnapshot())
         weight, kept = torch.nn.Parameter(torch.zeros(2)), run.keep(steps=0)
         optimizer = run.wrap(torch.optim.SGD([weight], lr=0.1))
         batches: Any = torch.ones(STEPS + 2, 2)

@@ -158,3 +158,9 @@ def test_from_another_folder_the_one_of_the_script_is_named(
     with pytest.raises(UsageError, match=r"script 'other\.py' .* is not in this folder") as caught:
         resume_run([], {"run_dir": str(folder)})
     assert caught.value.fix.startswith(f"cd {tmp_path} && paceline resume {folder}/")
+
+
+def test_last_skips_runs_with_other_arguments(folder: Path) -> None:
+    (folder / "20260132-0900-train-sync" / "config.toml").write_text('script = "train.py"\nargs = ["--fold", "2"]\n')
+    found = [checkpoint_of_variable(LAST, Path("train.py"), folder, args) for args in (("--fold", "2"), (), ("x",))]
+    assert [loaded and loaded.step for loaded in found] == [2, 3, None]

@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from paceline.cli.source import file_of, words_of
+from paceline.cli.source import words_of
 from paceline.engine.process.program import Script
+from paceline.engine.process.script_source import file_of
 
 
 @pytest.fixture(autouse=True)

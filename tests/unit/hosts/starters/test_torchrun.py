@@ -183,7 +183,9 @@ def test_with_servers_no_worker_looks_for_memory_of_others(apart: list[str]) -> 
 
 @pytest.mark.parametrize("name", ["paces", "workers", "name"])
 def test_init_takes_the_options_of_a_job_only(name: str) -> None:
-    with pytest.raises(UsageError, match=f"paceline.init has no option '{name}'\nwhy:   its options are assign, "):
+    with pytest.raises(
+        UsageError, match=f"paceline.init has no option '{name}'\nwhy:   its options are allow_changes, "
+    ):
         init(**{name: 1})
 
 

@@ -285,3 +285,11 @@ def test_a_node_keeps_copies_where_it_would_look_as_rank_0(tmp_path: Path) -> No
     assert run_folder({}, config | {"PACELINE_RUN_DIR": "b"}) == Path("b")
     assert run_folder({}, config) == Path("c")
     assert run_folder({}, {"PACELINE_CONFIG": str(tmp_path / "missing.toml")}) == Path("runs")
+
+
+def test_a_run_with_other_arguments_is_not_fetched(places: list[Place]) -> None:
+    run(places[0], 50, name=LATER, run_id="other", more='args = ["5"]\n')
+    run(places[1], 10, more='args = ["1"]\n')
+    run(places[2], 60, name=LATER, run_id="other", more='args = ["5"]\n')
+    with job(*places[1:]) as nodes:
+        assert fetch_newest(nodes, places[0], lambda: None, ("1",)) == places[0].folder / NAME

@@ -1,0 +1,61 @@
+"""Claims about runs whose script, modules and settings are edited."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.processes.edited_script import write_project
+from tests.support.processes.runner import Runner
+
+pytestmark = pytest.mark.slow
+
+LAUNCHES = """
+import os, signal, sys
+import torch
+import paceline
+
+FACTOR = 1
+
+def train(rank):
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    paceline.init().wrap(model, optimizer)
+    if rank == 1 and not os.path.exists("edited"):
+        os.system("touch edited; sed -i 's/^FACTOR = 1/FACTOR = 2/' train.py")
+        os.kill(os.getpid(), signal.SIGKILL)
+    with open(f"factor-{rank}", "w") as file:
+        file.write(str(FACTOR))
+
+if __name__ == "__main__":
+    paceline.launch(train, workers=2)
+"""
+
+
+@pytest.mark.parametrize("where", [("--workers", "2"), ("--hosts", "localhost:2")])
+def test_a_replacement_trains_the_program_of_the_start(runner: Runner, where: tuple[str, str]) -> None:
+    write_project(runner)
+    ended = runner.paceline("run", *where, "train.py")
+    said = ended.out + ended.err
+    assert (ended.code, "learnt 1.00" in said, "warning" in said) == (0, True, False), said
+    for name in ("train.py", "src/common.py", "settings.json"):
+        assert said.count(f"note: {name} is different where worker 1 runs") == 1
+
+
+def test_a_replacement_of_a_launched_function_has_the_module_of_the_start(runner: Runner) -> None:
+    runner.write("train.py", LAUNCHES)
+    ended = runner.python("train.py")
+    assert ended.code == 0, ended.err
+    assert "\nFACTOR = 2" in (runner.folder / "train.py").read_text()
+    assert (runner.folder / "factor-1").read_text() == "1"
+
+
+def test_a_resume_names_the_edited_files_and_trains_them(runner: Runner) -> None:
+    write_project(runner)
+    options = ("--workers", "2", "--restarts", "0", "--checkpoint-every", "5")
+    assert runner.paceline("run", *options, "train.py").code != 0
+    ended = runner.paceline("resume")
+    said = ended.out + ended.err
+    before, _, after = said.partition("loading PyTorch")
+    assert "warning: changed since the checkpoint: train.py, src/common.py, settings.json (edited)\n" in before
+    assert (ended.code, "learnt 8.00" in after, "note" in after) == (0, True, False), said
+    assert "changed since" not in runner.paceline("resume").out
