@@ -33,7 +33,7 @@ def share(
     """Returns a replacement for the script's loader that yields only this worker's batches. Raises ConfigError."""
     dealing = deal(loader, index, part, passes, count, orders)
     dealing.whole = loader
-    if not _is_data_loader(loader):
+    if not is_data_loader(loader):
         return (_Iterator if hasattr(loader, "__next__") else _Iterable)(dealing, loader)
     fields = vars(dealing.reader if isinstance(dealing, BySample) else twin_of(loader))
     return _face(type(loader), fields, dealing)
@@ -47,7 +47,7 @@ def deal(
 
     ``orders``: epoch -> what the script's sampler yielded; shared by all copies of the loader in this process.
     """
-    if not _is_data_loader(loader):
+    if not is_data_loader(loader):
         if not hasattr(loader, "__iter__"):
             raise ConfigError(
                 f"run.wrap cannot wrap an object of type {type(loader).__name__}",
@@ -69,7 +69,7 @@ def deal(
     return BySample(loader, index, part, passes, count, orders)
 
 
-def _is_data_loader(loader: Any) -> bool:
+def is_data_loader(loader: Any) -> bool:
     """True for a DataLoader. False if a subclass has not called ``DataLoader.__init__``."""
     return isinstance(loader, DataLoader) and "dataset" in vars(loader)
 

@@ -130,7 +130,8 @@ class LoaderSteps:
             self._wanted = number
             if self._asked or not self._has_more:
                 self._asked.clear()
-                self._has_more, self._batches = True, self._loader.read(self._sampler)
+                self._has_more = True  # set first: processes that prefetch may exhaust the sampler within ``read``
+                self._batches = self._loader.read(self._sampler)
         while True:
             batch = next(self._batches, None)
             if not self._asked:

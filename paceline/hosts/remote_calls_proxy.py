@@ -223,6 +223,7 @@ class Proxy(ProxyPasses, ProxyCalls):
             "trained": self._context.trained,
             "servers": self._await_servers(),
             "resumes": self._seat.catching_up.resumed is not None,
+            "setup": self._seat.saved_setup,
             "scalings": table_scalings.saved,
             # The worker tries to open this file descriptor, to find out whether it can map the coordinator's memory.
             "try": (os.getpid(), memfd_create("paceline-door")) if is_here else None,

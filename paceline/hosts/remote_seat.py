@@ -85,6 +85,7 @@ class RemoteSeat(Caller):
         servers: dict[int, tuple[str, int]] = {int(server): tuple(place) for server, place in told["servers"].items()}
         self._servers = ServerLinks(line.link, servers) if servers else None
         self.directory = Path(told["directory"])
+        self.saved_setup = told["setup"]
         table_scalings.take_up(told["scalings"])
         trained = msgspec.convert(told["trained"], tuple[tuple[TrainedBatches, ...], ...])
         sizes = RemoteSizes(self.proxy) if self.job.balance and self.job.workers > 1 else None

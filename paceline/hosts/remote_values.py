@@ -199,6 +199,11 @@ class RemoteExchange(RemoteGradients):
 
     # --- hyper-parameters ---
 
+    def load_settings(self, groups: Sequence[optimizers.Group]) -> None:
+        super().load_settings(groups)
+        # The proxy has loaded these values too, but not the user's edits of them: the next step sends all again.
+        self._settings = optimizers.Settings(self.optimizer)
+
     def changed_settings(self) -> bytes:
         """Returns the optimizer's encoded hyper-parameters; empty if they have not changed since the last call."""
         changed = self._settings.changed() if self.shares_state else None

@@ -117,7 +117,7 @@ def own_attributes(optimizer: optim.Optimizer) -> list[str]:
 def attributes(optimizer: optim.Optimizer) -> Group:
     """Returns the attributes that a custom optimizer class has added, if they can be sent to other processes."""
     own = {name: getattr(optimizer, name) for name in own_attributes(optimizer)}
-    return {name: _plain(value) for name, value in own.items() if _can_be_sent(value)}
+    return {name: plain_value(value) for name, value in own.items() if _can_be_sent(value)}
 
 
 def adds_rows(optimizer: optim.Optimizer, dtype: torch.dtype) -> bool:
@@ -146,7 +146,7 @@ def settings(optimizer: optim.Optimizer) -> list[Group]:
     leaves_out = steps_together(type(optimizer))
     return [
         {
-            key: False if key == "capturable" else _plain(value)
+            key: False if key == "capturable" else plain_value(value)
             for key, value in group.items()
             if key not in _NOT_SETTINGS and (not leaves_out or _can_be_sent(value))
         }
@@ -202,14 +202,15 @@ _NOT_SETTINGS = frozenset(("params", "param_names"))
 _PLAIN_TYPES = frozenset((bool, int, float, type(None)))
 
 
-def _plain(value: Any) -> Any:
+def plain_value(value: Any) -> Any:
+    """Returns tensors and arrays with one value as numbers, and tuples as lists."""
     # Fast path: this runs for every setting in every step, and the checks below take ten times as long.
     if type(value) in _PLAIN_TYPES:
         return value
     if isinstance(value, torch.Tensor | np.generic | np.ndarray) and math.prod(value.shape) == 1:
         return value.item()
     if isinstance(value, tuple | list):
-        return [_plain(item) for item in value]
+        return [plain_value(item) for item in value]
     return value
 
 

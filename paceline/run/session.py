@@ -130,7 +130,10 @@ class Run:
     @property
     def step(self) -> int:
         """The number of optimizer steps that the run has done; 0 if the script runs alone (``python train.py``)."""
-        return self.worker.seat.step_number if self.worker else 0
+        if self.worker is None:
+            return 0
+        self.worker.setup.has_read_step = True
+        return self.worker.seat.step_number
 
     @property
     def stepped(self) -> bool:
@@ -393,6 +396,8 @@ class Run:
     def _before_pass(self, dealing: Dealing) -> Iterator[Any] | None:
         """Runs before each iteration over a wrapped loader. May fork a copy of this process to check that distributed
         training is correct. Returns the batches to train on in that copy, and None in the worker itself."""
+        assert self.worker is not None
+        self.worker.setup.before_loop()
         self._seeds.draw()
         if self._comparisons is None:
             self._comparisons = comparisons(self.worker, self._models, self._tell)

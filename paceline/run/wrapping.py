@@ -131,6 +131,7 @@ class WrappedOptimizer:
             if closure is not None:
                 with torch.enable_grad():
                     loss = closure()
+            self._worker.setup.before_step(self._index)
             self._share_new()
             self._share_cleared_state()
             optimizer._opt_called = True  # type: ignore[attr-defined]  # else LR schedulers warn of a missing step

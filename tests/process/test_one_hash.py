@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.hashes import Disturbed, train
+from tests.support.processes.hashes import PER_STEP, Disturbed, train
+from tests.support.processes.runner import Runner
 
 
 def _assert_one_hash(folder: Path, way: Disturbed) -> None:
@@ -24,3 +25,46 @@ def test_three_workers_that_die_and_read_in_processes_end_with_the_hash_of_one(t
 @pytest.mark.parametrize("seed", range(12))
 def test_random_deaths_joins_and_resumes_leave_the_hash_alone(tmp_path: Path, seed: int) -> None:
     _assert_one_hash(tmp_path, Disturbed.drawn(seed))
+
+
+# An epoch has two steps, so a loader's processes have read all of their worker's batches at once.
+SHORT_EPOCHS = """
+import os, signal, sys
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+
+import paceline
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return zip(x)
+
+
+run = paceline.init()
+x = torch.randn(70, 5)
+options = {"persistent": {"persistent_workers": True}, "prefetch": {"prefetch_factor": 5}}.get(sys.argv[1], {})
+loader = DataLoader(Stream() if sys.argv[1] == "stream" else TensorDataset(x), 10, num_workers=1, **options)
+model = torch.nn.Linear(5, 1)
+model, optimizer, loader = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1), loader)
+for epoch in range(3):
+    for (inputs,) in loader:
+        if (run.step, run.rank) == (3, 1) and not os.path.exists("killed"):
+            open("killed", "w").close()
+            os.kill(os.getpid(), signal.SIGKILL)
+        optimizer.zero_grad()
+        model(inputs).square().mean().backward()
+        optimizer.step()
+print(model.weight.tolist())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize("loader", ["plain", "persistent", "prefetch", "stream"])
+def test_a_dead_workers_batch_is_read_by_processes_that_have_run_out_of_their_own(loader: str, runner: Runner) -> None:
+    ends = [runner.run(SHORT_EPOCHS, *PER_STEP, "--workers", workers, args=[loader]) for workers in ("1", "3")]
+    assert [ended.code for ended in ends] == [0, 0], ends[1].err
+    assert (runner.folder / "killed").exists()
+    assert len({(runner.folder / ended.answer["run"] / "logs" / "worker-0.log").read_text() for ended in ends}) == 1

@@ -19,6 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from paceline.engine.checkpoint import schedulers
 from paceline.engine.checkpoint.kept_values import KeptValues, Values
 from paceline.engine.checkpoint.saved_rows import SavedRows
+from paceline.engine.checkpoint.script_setup import ScriptSetup
 from paceline.engine.exchange.average_buffers import ModelBuffers
 from paceline.engine.process import table_scalings
 from paceline.errors import ConfigError
@@ -57,6 +58,11 @@ class Keeper:
         # wrapped its optimizers; call it once they are wrapped.
         self.rest: Callable[[], None] | None = None
         self.rows: KeepRows | None = None  # takes a snapshot on the embedding servers, if the script uses any
+        self.setup: ScriptSetup | None = None  # applies edited hyper-parameters; None in a remote worker's proxy
+
+    @property
+    def objects(self) -> Sequence[Any]:
+        return self._objects
 
     def add(self, item: Any) -> None:
         """Saves ``item`` in every checkpoint. Raises ConfigError if it has no ``state_dict`` or ``load_state_dict``."""
@@ -96,6 +102,7 @@ class Keeper:
             "schedulers": schedulers.state(self.find_schedulers(exchanges), tensors),
             "settings": [pack(exchange.settings, tensors, f"settings.{i}") for i, exchange in enumerate(exchanges)],
             "own": [pack(exchange.own_state(), tensors, f"own.{i}") for i, exchange in enumerate(exchanges)],
+            "setup": None if self.setup is None else self.setup.state(),
             "scalings": table_scalings.made,
             "buffers": [pack(buffer, tensors, f"buffers.{i}") for i, buffer in enumerate(buffers)],
         }
@@ -117,6 +124,8 @@ class Keeper:
                 why="a resumed script must pass the same objects to run.keep",
                 fix="resume with the unchanged script, or start a new run: paceline run",
             )
+        if self.setup is not None:
+            self.setup.before_restoring()
         for item, state in zip(objects, document["objects"], strict=True):
             item.load_state_dict(unpack(state, tensors))
         self.values.load(unpack(document.get("values", {}), tensors))
@@ -129,10 +138,14 @@ class Keeper:
 
     def _load_wrapped(self, document: dict[str, Any], tensors: Tensors, exchanges: Sequence[KeptOptimizer]) -> None:
         self.rest = None
+        if self.setup is not None:
+            self.setup.before_restoring()  # again, for optimizers that were wrapped after ``load``
         schedulers.load(self.find_schedulers(exchanges), document.get("schedulers", ()), tensors)
         for exchange, settings, own in zip(exchanges, document["settings"], document["own"], strict=True):
             exchange.load_settings(unpack(settings, tensors))
             exchange.load_own_state(unpack(own, tensors))
+        if self.setup is not None:
+            self.setup.after_restoring(document.get("setup"), is_checkpoint="random" in document)
         places = [(model, place) for model in self._buffers for place in range(len(model))]
         for (model, place), value in zip(places, document["buffers"], strict=True):
             model.set(place, unpack(value, tensors))

@@ -118,7 +118,7 @@ def _outer(optimizer: optim.Optimizer, pace: Pace) -> optim.Optimizer:
     return optim.SGD(parameters, lr=lr, momentum=momentum, nesterov=momentum > 0)
 
 
-def compare(mine: Spec, first: bytes, rank: int) -> None:
+def compare(mine: Spec, first: bytes, rank: int, *, is_restarted: bool = False) -> None:
     """Raises ConfigError, which names the difference, if this worker's spec is not worker 0's (``first``, encoded)."""
     if msgspec.msgpack.encode(mine) == first:
         return
@@ -133,6 +133,12 @@ def compare(mine: Spec, first: bytes, rank: int) -> None:
         )
     if not told and mine.optimizer != other.optimizer:
         told = f"the optimizer is {mine.optimizer} on worker {rank}, {other.optimizer} on worker 0"
+    if not told and is_restarted and (changes := _changes(other.settings, mine.settings)):
+        raise ConfigError(
+            f"worker {rank} was started again, and its optimizer has other settings than before: {changes}",
+            why="a restarted script runs from its top, so a search for hyper-parameters may draw other trials",
+            fix="make the script repeat the same trials, with a seeded sampler and no storage",
+        )
     if not told:
         told = f"the optimizer's settings or state on worker {rank} differ from those on worker 0"
     raise ConfigError(
@@ -140,3 +146,10 @@ def compare(mine: Spec, first: bytes, rank: int) -> None:
         why="all workers train one model, so each must build the same layers and the same optimizer",
         fix="do not let the model or the optimizer depend on run.rank, the host name or random numbers",
     )
+
+
+def _changes(old: bytes, new: bytes) -> str:
+    """Returns the differences between two encoded lists of parameter groups, such as "lr 0.1 -> 0.01"."""
+    groups = zip(optimizers.decode(old), optimizers.decode(new), strict=False)
+    values = ((name, was.get(name), value) for was, now in groups for name, value in now.items())
+    return ", ".join(dict.fromkeys(f"{name} {was} -> {now}" for name, was, now in values if was != now))

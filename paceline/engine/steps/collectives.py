@@ -211,7 +211,7 @@ class Collectives:
         data, size, places = msgspec.msgpack.encode(spec), size_bytes(spec), by_place(spec)
         memory, first = self.ask("exchange", data, size, what, places, keeps=True)
         try:
-            compare(spec, first, self._rank)
+            compare(spec, first, self._rank, is_restarted=not self.takes_part)
             exchange.attach(ExchangeMemory(memory, spec), self.number, account)
             attached()  # from now on, this worker may have to finish a dead worker's update in this memory
             if not self._is_filled():

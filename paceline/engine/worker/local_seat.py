@@ -74,6 +74,12 @@ class LocalSeat(SeatSteps):
         self.rows = RowSeat(context, self.exchanges)
         self.saving.followed = self.rows.followed
 
+    @property
+    def saved_setup(self) -> Any:
+        resumed = self.catching_up.resumed
+        own = None if resumed is None else resumed.own(self.rank, ())
+        return None if own is None else own[0].get("setup")
+
     # --- collective calls: all workers make them in the same order ---
 
     def add_exchange(

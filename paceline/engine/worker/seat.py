@@ -54,6 +54,10 @@ class Seat(Protocol):
     left_out: LeftOut | None  # warns of models, optimizers and loaders that the script has not passed to run.wrap
 
     @property
+    def saved_setup(self) -> Any:
+        """What the checkpoint from which this worker resumes has of ``ScriptSetup.state()``; else None."""
+
+    @property
     def exchanges(self) -> Sequence[ScriptOptimizer]:
         """The wrapped optimizers."""
 

@@ -13,6 +13,7 @@ from torch import Tensor, nn, optim
 from paceline.data.loader import Count, share
 from paceline.engine.advice.first_gradients import FirstGradients
 from paceline.engine.advice.late_reads import LateReads
+from paceline.engine.checkpoint.script_setup import ScriptSetup
 from paceline.engine.epochs.batch_sizes import have_batch_norm
 from paceline.engine.epochs.script_loops import ScriptLoops
 from paceline.engine.exchange.script_optimizer import ScriptOptimizer
@@ -37,6 +38,15 @@ class Worker:
         is_one_of_many = self.job.workers > 1
         self._late_reads = LateReads(seat.tell, is_on=self.rank == 0 and is_one_of_many)
         self._first_gradients = FirstGradients(seat.computes, is_on=is_one_of_many)
+        self.setup = seat.keeper.setup = ScriptSetup(
+            self.job,
+            self.rank,
+            seat.saved_setup,
+            run_name=seat.directory.name,
+            tell=seat.tell,
+            kept=seat.keeper.objects,
+            has_evaluated=self.loops.has_evaluated,
+        )
 
     # --- what the script wraps ---
 
@@ -52,6 +62,8 @@ class Worker:
         """Shares an optimizer's parameters and state with all workers. Raises ConfigError, HostError."""
         if replaces is not None:
             self.follower.sharing_again(replaces, optimizer)
+        else:
+            self.setup.add_optimizer(optimizer)
         exchange = self.collectives.add_exchange(optimizer, names, with_rows, replaces=replaces)
         if self.job.pace.averages_gradients:
             clipping.register(self)  # makes torch clip by the norm of the averaged gradient
@@ -60,6 +72,7 @@ class Worker:
     def share_loader(self, loader: Any, count: Count | None) -> Any:
         """Returns a loader that yields this worker's share of the batches. All workers must call this together with
         ``--assign lease`` or ``--data served``."""
+        self.setup.add_loader(loader)
         index = self.collectives.add_loader(loader)
         if self.job.data == "served" and self.job.workers > 1:
             from paceline.engine.worker.served_loaders import share_served

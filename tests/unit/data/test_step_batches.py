@@ -88,6 +88,25 @@ def test_loader_processes_draw_the_same_numbers_and_start_again_only_for_an_unex
         assert (read(reader, number, 1, 2), len(starts)) == (expected[number], started)
 
 
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("options", [{}, {"prefetch_factor": 8}, {"persistent_workers": True}], ids=str)
+def test_loader_processes_read_a_dead_workers_batch_after_they_have_run_out_of_their_own(
+    options: dict[str, Any],
+) -> None:
+    samplers: list[Callable[[], Iterator[Any]]] = []
+    lazy = type("Sampler", (), {"__iter__": lambda _: samplers[-1]()})()
+    loader = DataLoader(Augmented(), batch_sampler=lazy, collate_fn=list, num_workers=1, **options)
+
+    def start(sampler: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        samplers.append(sampler)
+        return iter(loader)
+
+    expected = read_all(loader_steps())
+    reader = LoaderSteps(NumberedLoader(NUMBERS, start, lambda batch, _: len(batch), True), V, SEED)
+    for number in (9, 8):
+        assert read(reader, number, 1, 3) == expected[number]
+
+
 def test_loader_that_does_not_follow_its_sampler_is_refused() -> None:
     reader = LoaderSteps(NumberedLoader(NUMBERS, lambda _: iter(NUMBERS), lambda *_: 2, False), V, SEED)
     with pytest.raises(ConfigError, match="cannot choose the batches"):
