@@ -121,16 +121,18 @@ class EpochPlan:
         leases: LeaseCalls | None = None,
         skip: int = 0,
         before: Callable[[], None] = lambda: None,
+        ordered: Callable[[], None] = lambda: None,
     ) -> deque[int | None]:
         """Makes the next iteration yield the shard ``part`` of ``epoch``, without its first ``skip`` batches.
 
-        Returns a queue that receives the size of each yielded batch. ``before`` is called before the first batch.
+        Returns a queue that receives the size of each yielded batch. ``before`` is called before the order is drawn,
+        and ``ordered`` before each batch is read.
         """
         self._found.clear()  # clears cached lengths and orders: the data set may have grown
         if self._may_draw_again and not part.before and epoch in self._orders and self._settings != self._now():
             del self._orders[epoch]  # the script has changed the sampler since an evaluation cached this order
         counts = deque[int | None]()
-        self._started = epoch, part, leases, skip, before, counts
+        self._started = epoch, part, leases, skip, before, ordered, counts
         self._sampler: Callable[[], Iterator[Any]] | None = None
         return counts
 
@@ -148,10 +150,11 @@ class EpochPlan:
         return (self._sampler or self._of_shard)()
 
     def _of_shard(self) -> Iterator[Any]:
-        epoch, part, leases, skip, before, counts = self._started
+        epoch, part, leases, skip, before, ordered, counts = self._started
         before()
         sample: Any = None
         for batch in self._mine(epoch, part, leases, skip):
+            ordered()
             if self._source.batch_sampler is None:
                 counts.append(None)
                 yield batch

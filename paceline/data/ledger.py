@@ -154,6 +154,10 @@ class Ledger:
         """Returns how many batches the script of ``worker`` has read, in all epochs."""
         return self._words[self._start(worker) + _BEGUN]
 
+    def trained(self, worker: int) -> int:
+        """Returns how many of the batches that ``begun`` counts were trained on."""
+        return self._words[self._start(worker) + _FIRST]
+
     def commit(self, worker: int, place: int | None = None) -> None:
         """Records that ``worker`` has trained on its first ``place`` batches; None: on all that it has read."""
         words, start = self._words, self._start(worker)

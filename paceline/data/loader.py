@@ -106,7 +106,8 @@ class BySample(Dealing):
 
     def batches(self, leases: LeaseCalls | None, skip: int = 0, /) -> Iterator[Item]:
         epoch, part = self._now()
-        counts = self._plan.start(epoch, part, leases, skip, self._passes.fetching)
+        ordered = (lambda: None) if self._restoring is None or self._has_one else self._restoring.restore_values
+        counts = self._plan.start(epoch, part, leases, skip, self._passes.fetching, ordered)
         given = self._from_class()
         first = self._first_of(given)
         uses_sampler = not first or bool(counts)

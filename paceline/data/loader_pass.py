@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Generator, Iterator, Sized
 from functools import partial
 from typing import Any, Protocol
 
@@ -39,6 +39,9 @@ class LoaderCalls(Protocol):
     def deal(self, loader: int) -> Deal | None:
         """Returns this worker's current shard of the epoch; None if the shard never changes during an epoch."""
 
+    def restoring(self, loader: int) -> Restoring | None:
+        """Returns what restores a restarted script's variables, if they were saved in this loop."""
+
     def fetching(self) -> None:
         """Called before the first batch is read. Restores the RNG states if a restarted script is catching up."""
 
@@ -53,11 +56,15 @@ class LoaderCalls(Protocol):
     def drawn(self, loader: int, samples: int) -> None:
         """Called when the script begins to train on a batch. ``samples``: the number of samples in this batch."""
 
-    def border(self) -> None:
+    def border(self, loader: int) -> None:
         """Called when the script asks for the next batch, so between two optimizer steps."""
 
     def needs_ghost(self, loader: int) -> bool:
         """Called when this worker has no batch left. True if the script's loop must still get one dummy batch."""
+
+    def needs_all_batches(self, loader: int, given: int) -> bool:
+        """True if the script takes its batches with ``next``, and would fail if a loop ended after one dummy batch.
+        ``given``: how many it has got in this loop."""
 
     def leases(self, loader: int) -> LeaseCalls | None:
         """Returns the batch reservations for a training epoch with ``--assign lease``, otherwise None."""
@@ -89,6 +96,19 @@ class LoaderCalls(Protocol):
 
     def leave(self, loader: int) -> None:
         """Called when the script leaves its loop over the loader early, for example with ``break``. Does not block."""
+
+
+class Restoring(Protocol):
+    """Restores a restarted script's variables before its first batch of a loop."""
+
+    batches: int  # how many batches the script got before the restart, as far as its variables show
+
+    def restore_values(self) -> None:
+        """May be called once the epoch's order is drawn, so that the data set reads with its restored state."""
+
+    def replay(self, batch: Any, *, is_dummy: bool) -> Generator[Any, None, bool]:
+        """Yields the batches that the script must replay before it gets ``batch``. Returns True if that was one of
+        them."""
 
 
 class LeaseCalls(Protocol):
@@ -182,7 +202,9 @@ class WorkerLoader(ABC):
         self._number = 0  # number of loops that the script has begun over this loader
         self._is_open = False  # True while the script iterates over this loader
         self._has_one = False  # True if the script gets only one dummy batch
-        self._given = 0  # number of batches that the script got in this iteration
+        self._dummy_count = 1  # how often the script may get that batch
+        self._yielded = 0  # number of batches that this process has given the script in this iteration
+        self._restoring: Restoring | None = None
         self._fetched = 0  # number of batches read or skipped in this worker's current shard of the epoch
         self._leases: LeaseCalls | None = None
         self._again: Sized = ()  # batches to repeat, since their gradient was not applied
@@ -200,6 +222,11 @@ class WorkerLoader(ABC):
     def dealt(self) -> int:
         """Returns how many batches this worker's current shard of the epoch has."""
 
+    @property
+    def _given(self) -> int:
+        """How many batches the script got in this iteration, also before a restart."""
+        return self._yielded + (0 if self._restoring is None else self._restoring.batches)
+
     def __len__(self) -> int:
         """Returns how many batches the script gets in an epoch. Before an epoch, this is ``usual_length()``.
 
@@ -209,7 +236,7 @@ class WorkerLoader(ABC):
         if not self._is_open:
             return self.usual_length()
         if self._has_one:
-            return 1
+            return self._dummy_count
         if self._leases is None:
             return self._given + len(self._again) + max(self.dealt() - self._fetched, 0)
         more = self._leases.has_more()
@@ -244,6 +271,7 @@ class WorkerLoader(ABC):
         has_ended = False
         leases = passes.leases(index) if training else None
         self._open(leases, has_one=not training)
+        restoring = self._restoring = passes.restoring(index)
         given = self._mine() if training else self.batches(None)
         if training and (pending := passes.pending(index)) is not None:
             given = self._with_repeated(given, pending)
@@ -251,20 +279,27 @@ class WorkerLoader(ABC):
             ahead.begin_reading(index)
         try:
             for batch, samples in given:
+                if restoring is not None and (yield from restoring.replay(batch, is_dummy=not training)):
+                    if training:
+                        continue
+                    break
                 if training:
                     passes.drawn(index, ahead.note_batch(index, batch, samples))
-                self._given += 1
+                else:
+                    yield from self._dummies(batch)
+                    break
+                self._yielded += 1
                 yield batch
-                if training:
-                    passes.border()
-                if not training or (passes.over and not was_over):
+                passes.border(index)
+                if passes.over and not was_over:
                     break
                 if leases is not None and self._number != number:
                     raise _read_twice(index)
             if training and passes.needs_ghost(index):
                 self._open(None, has_one=True)
                 for batch, _ in self.batches(None):
-                    yield batch
+                    if restoring is None or not (yield from restoring.replay(batch, is_dummy=True)):
+                        yield from self._dummies(batch)
                     break
             has_ended = True
         finally:
@@ -278,9 +313,19 @@ class WorkerLoader(ABC):
         else:
             passes.end_loop(index)
 
+    def _dummies(self, batch: Any) -> Iterator[Any]:
+        """Yields a dummy batch: once, or for an epoch's usual length if the script counts on that."""
+        while self._yielded < self._dummy_count - 1 and self._passes.needs_all_batches(self._index, self._yielded):
+            self._yielded += 1
+            yield batch if (copied := copy_of(batch)) is None else copied
+        self._yielded += 1
+        yield batch
+
     def _open(self, leases: LeaseCalls | None, *, has_one: bool) -> None:
+        self._is_open = False
+        self._dummy_count = (length_of(self) or 1) if has_one and self._passes.needs_all_batches(self._index, 0) else 1
         self._is_open, self._has_one, self._leases = True, has_one, leases
-        self._given = self._fetched = 0
+        self._yielded = self._fetched = 0
         self._again = ()
 
     def _mine(self) -> Iterator[Item]:

@@ -23,7 +23,8 @@ from torch import nn
 from paceline.data.dealing import Dealing
 from paceline.data.fingerprint import fingerprint_of_batch
 from paceline.data.seeds import seed_all
-from paceline.engine.steps.script_numbers import attributes_of_users_object, variables
+from paceline.engine.variables.attributes import attributes_of
+from paceline.engine.variables.frames import running_scopes
 from paceline.engine.worker.local_seat import LocalSeat
 from paceline.engine.worker.worker import Worker
 from paceline.first_step.cut_off import cut_off
@@ -105,8 +106,10 @@ class SameSampleGradient:
 def _seed_alike() -> None:
     """Seeds all random generators, also the script's own: it may choose at random what to do with each batch."""
     seed_all(0)
-    for holder in variables().values():
-        for item in (holder, *attributes_of_users_object(holder)):
+    holders = [value for scope in running_scopes().values() for value in scope.read().values()]
+    holders += [part for one in holders for part in (attributes_of(one) or {}).values()]  # such as those of ``self``
+    for holder in holders:
+        for item in (holder, *(attributes_of(holder) or {}).values()):
             match item:
                 case torch.Generator():
                     item.manual_seed(0)

@@ -64,6 +64,7 @@ class Caller:
         self.keeper = Keeper()
         # saves the last step if the coordinator is lost; None except on the backup machine
         self.last_step: LastStep | None = None
+        self.is_replaying = False  # True while a restarted script repeats batches, whose gradients must not be sent
         self._is_in_step = False  # True while the script waits for the answer to an optimizer step
 
     @property
@@ -170,6 +171,7 @@ class Caller:
                 exchange.forget_gradients()
             self._send_early(self.exchanges)
         has_ended = status.over and not self.status.over
+        must_discard = status.discards != self.status.discards
         self.status = status
         self.decided.follow_status(status)
         self.rows.note_steps(status.recent)
@@ -189,6 +191,8 @@ class Caller:
             self._host.bring(self._exchange(index), values)
         for index in status.apart:
             self._host.leave(self._exchange(index))
+        for exchange in self.exchanges if must_discard else ():
+            exchange.pull()
         if has_ended and self._final_file is not None:
             self._final_file.keep_buffers()
 
@@ -219,7 +223,7 @@ class Caller:
     def _send_early(self, exchanges: Sequence[RemoteExchange]) -> None:
         if self.is_from_afar and not self._is_newcomer and self.job.pace.averages_gradients:
             for exchange in exchanges:
-                exchange.send_early()
+                exchange.send_early(lambda: self.is_replaying)
 
 
 def _raised(failure: messages.Failed) -> BaseException:

@@ -9,8 +9,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
+import torch
+
 from paceline.engine.advice.left_out import LeftOut
 from paceline.engine.checkpoint.checkpoints import ROWS
+from paceline.engine.checkpoint.keeping import VARIABLES
 from paceline.engine.checkpoint.saved_rows import SavedRows
 from paceline.engine.process import table_scalings
 from paceline.engine.process.context import Context
@@ -33,6 +36,7 @@ from paceline.memory.sum_area import MOST_BYTES, Numbers
 from paceline.memory.system_calls import memfd_create
 from paceline.network.link_ends import LinkEnded
 from paceline.network.mail import send
+from paceline.params.packing import tensor_of
 from paceline.params.table import decode
 from paceline.protocol import messages
 from paceline.protocol.applied_steps import RecentSteps
@@ -206,6 +210,13 @@ class Proxy(ProxyPasses, ProxyCalls):
     def _keep_rows(self, checkpoint: int, recent: dict[int, RecentSteps]) -> SavedRows:
         return SavedRows.of({ROWS: self._line.ask_worker(remote_messages.KeepServedRows(checkpoint, recent)).kept})
 
+    def save_variables(self, loader: int) -> None:
+        snapshot = self._line.mail.take(VARIABLES, torch.uint8)
+        self._seat.stored_variables.save_variables(self._with_pass(loader, self._read), snapshot.numpy().data)
+
+    def load_variables(self, rank: int) -> None:
+        send(self._line.link, VARIABLES, tensor_of(self._seat.stored_variables.load_variables(rank)))
+
     def finish(self, asked_rank: bool, has_store: bool, left_out: list[str]) -> None:
         self._seat.left_out = LeftOut(self._context, asked_rank=asked_rank, has_store=has_store, told=left_out)
         self._seat.finish()
@@ -223,6 +234,7 @@ class Proxy(ProxyPasses, ProxyCalls):
             "trained": self._context.trained,
             "servers": self._await_servers(),
             "resumes": self._seat.catching_up.resumed is not None,
+            "restart": self._seat.stored_variables.restart,
             "setup": self._seat.saved_setup,
             "scalings": table_scalings.saved,
             # The worker tries to open this file descriptor, to find out whether it can map the coordinator's memory.
@@ -334,6 +346,7 @@ class Proxy(ProxyPasses, ProxyCalls):
             joined=seat.has_joined,
             behind=seat.is_behind,
             takes=seat.catching_up.is_to_restore,
+            discards=seat.catching_up.discards,
             saves=seat.saving.is_due,
             awaits=awaits,
             coded=[index for index in fresh if self._exchanges[index].is_coded],

@@ -95,10 +95,11 @@ class RemoteGradients(ScriptOptimizer):
             self.allreduce.stop()
             self.allreduce = None
 
-    def send_early(self) -> None:
-        """From now on, sends each bucket of gradients during backward."""
+    def send_early(self, is_muted: Callable[[], bool]) -> None:
+        """From now on, sends each bucket of gradients during backward, unless ``is_muted()``."""
         self.buckets = self.all_buckets
         self.early = EarlyBuckets(self.replica, self.buckets, self._tell_early)
+        self.early.is_muted = is_muted
 
     def _tell_early(self, place: int) -> None:
         if self.allreduce is not None and self.allreduce.is_on:

@@ -105,6 +105,21 @@ class ProxyPasses:
     def begin_lease(self, loader: int) -> bool:
         return self._lease(loader).begin_lease()
 
+    def current_epoch(self, loader: int) -> int:
+        return self._seat.stored_variables.current_epoch(self._known(loader))
+
+    def missed_batches(self) -> int | None:
+        return self._seat.stored_variables.missed_batches()
+
+    def await_peer(self, loader: int) -> int | None:
+        return self._seat.stored_variables.await_peer(self._known(loader))
+
+    def forbid_replay(self) -> None:
+        self._seat.stored_variables.forbid_replay()
+
+    def mute(self, is_muted: bool) -> None:
+        self._seat.stored_variables.mute(is_muted)
+
     def _known(self, loader: Any) -> int:
         if not 0 <= loader < self._passes.count:
             raise ConfigError(f"received a request for loader {loader}; {self._passes.count} have been wrapped")

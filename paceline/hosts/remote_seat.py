@@ -42,6 +42,7 @@ from paceline.hosts.remote_calls import Caller
 from paceline.hosts.remote_passes import LastDecided, RemoteSizes
 from paceline.hosts.remote_store import RemoteStore
 from paceline.hosts.remote_values import RemoteExchange
+from paceline.hosts.remote_variables import RemoteVariableCalls
 from paceline.hosts.servers.server_links import ServerLinks, Spread
 from paceline.memory.sum_area import Numbers
 from paceline.paces import Async
@@ -84,6 +85,7 @@ class RemoteSeat(Caller):
         self._host.choose_averaging(self.job, told, is_newcomer=self._is_newcomer)
         servers: dict[int, tuple[str, int]] = {int(server): tuple(place) for server, place in told["servers"].items()}
         self._servers = ServerLinks(line.link, servers) if servers else None
+        self.variable_calls = RemoteVariableCalls(self, told["restart"])
         self.directory = Path(told["directory"])
         self.saved_setup = told["setup"]
         table_scalings.take_up(told["scalings"])

@@ -167,7 +167,7 @@ def load_settings(optimizer: optim.Optimizer, groups: Sequence[Group]) -> None:
             if isinstance(group[key], torch.Tensor):
                 group[key].fill_(value)
             else:
-                group[key] = value
+                group[key] = tuple(value) if isinstance(group[key], tuple) and isinstance(value, list) else value
 
 
 def load_state(optimizer: optim.Optimizer, states: Iterable[tuple[torch.Tensor, Group]]) -> None:

@@ -100,6 +100,10 @@ def unpack(document: Any, tensors: Tensors) -> Any:
     return document
 
 
+def tensor_of(data: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else torch.zeros(0, dtype=torch.uint8)
+
+
 def _dtype(name: str) -> np.dtype[Any]:
     """Returns an array's dtype by name. Raises ValueError or TypeError for a dtype that ``pack`` does not write."""
     dtype = np.dtype(name)

@@ -207,6 +207,9 @@ class Scaled(Message, frozen=True, tag=42):
         return Scaled((), failure.kind, failure.what, failure.why, failure.fix)
 
 
+ONCE = "once"  # the kind of an Alarm that several workers may send, and that the user gets once
+
+
 class Alarm(Message, frozen=True, tag=15):
     """A warning or a note for the user; training continues. ``kind``: see events.Notice."""
 

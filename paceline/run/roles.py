@@ -12,8 +12,12 @@ from typing import TYPE_CHECKING, Any, cast
 from paceline.columns.run_columns import PartySeat, check_is_function
 from paceline.config import Job, check_names, renamed
 from paceline.engine.checkpoint import schedulers
+from paceline.engine.epochs.script_variables import ScriptVariables
 from paceline.engine.process import context as contexts
 from paceline.engine.process.context import Context
+from paceline.engine.variables import script_files
+from paceline.engine.variables.repeated_writes import RepeatedWrites
+from paceline.engine.variables.shortfalls import Shortfalls
 from paceline.engine.worker.worker import Worker
 from paceline.engine.worker.written_files import save_whole_files, share_files
 from paceline.errors import UsageError
@@ -100,6 +104,43 @@ def take_role(role: Worker | StageScript | PartySeat | Context | None, stages: S
         current = Run(None, role, stages)
         save_whole_files()
     contexts.worker = current.worker
+    if current.worker is not None:
+        _survive_restarts(current.worker)
+
+
+def _survive_restarts(worker: Worker) -> None:
+    """Saves the variables of this process's script, and protects the run's files if the script was restarted."""
+    seat, loops = worker.seat, worker.loops
+    files = script_files.current or script_files.ScriptFiles(seat.directory)
+    if seat.job.save_variables:
+        loops.variables = ScriptVariables(seat, files.logs, loops.forget_gradients, lambda: loops.after_catching_up())
+    loops.before_loop = seat.keeper.before_checkpoint = files.logs.flush
+    if seat.variable_calls.restart or files.writes is not None:
+        saved = None if loops.variables is None else loops.variables.pending
+        _protect_until_caught_up(files.protect(saved), worker)
+
+
+def _protect_until_caught_up(writes: RepeatedWrites, worker: Worker) -> None:
+    seat, loops, variables = worker.seat, worker.loops, worker.loops.variables
+
+    def is_catching_up() -> bool:
+        if variables is not None and variables.pending is not None:
+            return True  # the replaced process has run all the code before the loop of its snapshot
+        is_restored = variables is not None and variables.is_restored
+        return seat.is_behind or not (is_restored or (loops.has_trained and not loops.has_dummy))
+
+    def follow_and_warn() -> None:
+        if not writes.follow():
+            loops.after_catching_up, shortfalls = writes.follow, Shortfalls()
+            writes.name_new_files(shortfalls)
+            if text := shortfalls.take_warning(f"the script of worker {seat.rank}"):
+                seat.tell(text)
+
+    writes.is_active = lambda: bool(seat.variable_calls.restart) and is_catching_up()
+    writes.is_repeating = lambda: loops.has_trained or loops.has_dummy
+    loops.after_catching_up = follow_and_warn if variables is None else writes.follow
+    if variables is not None:
+        variables.before_warning = writes.name_new_files
 
 
 class StageRun(Run):

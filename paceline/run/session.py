@@ -90,8 +90,8 @@ class Run:
         # Each worker gets a seed of its own, except with ``--batches-per-step``, which seeds the RNG per batch.
         self._seeds = OwnSeeds(0 if self.worker and self.worker.job.batches_per_step else self._rank)
         self._stages = stages
-        if self.worker is not None and self.worker.seat.is_behind:
-            RepeatedOutput(self._is_repeating, self._tell)
+        if self.worker is not None and self.worker.seat.variable_calls.restart:
+            RepeatedOutput(self._is_silenced, self._tell)
         self._parties: WorkerParties | None = None
         self._tables: WorkerTables | None = None  # None until an optimizer with an Embedding is wrapped
         self._loaders = weakref.WeakSet[Any]()  # the batch iterators behind the wrapped loaders
@@ -122,10 +122,14 @@ class Run:
     @property
     def is_main(self) -> bool:
         """True on the one worker that should print and save: worker 0, or the next worker if worker 0 is permanently
-        lost. False while a restarted worker re-runs its loop over already finished epochs to catch up, and on all
+        lost. False while a restarted worker repeats finished epochs to catch up, but not before its loop. False on all
         workers during the trial run of ``paceline plan``."""
         is_first = self.worker is None or self.worker.seat.is_first
-        return is_first and not (self.worker and self.worker.seat.is_behind) and not is_trial()
+        return (
+            is_first
+            and not (self.worker and self.worker.loops.has_trained and self.worker.seat.is_behind)
+            and not is_trial()
+        )
 
     @property
     def step(self) -> int:
@@ -270,6 +274,9 @@ class Run:
         """True while a restarted or resumed script re-runs its loop over already finished epochs, to catch up. False
         until the script first iterates over a wrapped loader."""
         return self.worker is not None and self.worker.loops.has_begun and self.worker.seat.is_behind
+
+    def _is_silenced(self) -> bool:
+        return self._is_repeating() or (self.worker is not None and self.worker.loops.is_muted)
 
     def _add_up(self, own: Numbers, call: str) -> Numbers:
         if self.worker is None:

@@ -105,6 +105,8 @@ def _notes() -> list[Any]:
     notes.local_step(0, False, 1, True, b"\1\0")
     notes.dropped(0, True)
     notes.has_sent(0, 4096)
+    notes.forbid_replay()
+    notes.mute(True)
     notes.computes(3)
     notes.has_batch_norm()
     notes.scale_step(0.5)
@@ -161,6 +163,11 @@ def _calls() -> list[Any]:
     proxy.is_whole(0)
     proxy.push_store(0, {0: 1}, settings)
     proxy.pull_store(0, 1)
+    proxy.save_variables(0)
+    proxy.load_variables(1)
+    proxy.current_epoch(0)
+    proxy.missed_batches()
+    proxy.await_peer(0)
     proxy.await_store(0)
     return made
 

@@ -53,7 +53,7 @@ def start(runner: Runner, hosts: tuple[Host, Host], *script: str, **variables: s
 def test_two_workers_on_each_of_two_hosts_are_one_process(runner: Runner, hosts: tuple[Host, Host]) -> None:
     runner.write("train.py", CLIPS)
     runner.write("four.py", LEAVES)
-    ended = [running.end() for running in reversed(start(runner, hosts, "four.py"))]
+    ended = [running.end() for running in reversed(start(runner, hosts, "four.py", PACELINE_SAVE_VARIABLES="0"))]
     assert [end.code for end in ended] == [0] * 4, "".join(end.err for end in ended)
     runner.python("train.py", "one.json")
     one, *four = (json.loads((runner.folder / f"{name}.json").read_text()) for name in ("one", *range(4)))

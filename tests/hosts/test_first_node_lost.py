@@ -36,7 +36,7 @@ import paceline
 run = paceline.init()
 counts, optimizer, loader = job(64, shuffle=True)
 optimizer, loader = run.wrap(optimizer, loader)
-steps = 0
+steps, history = 0, []
 for epoch in range(int(os.environ["EPOCHS"])):
     for (numbers,) in loader:
         if run.is_main and str(steps) == os.environ.get("STANDS"):
@@ -47,11 +47,14 @@ for epoch in range(int(os.environ["EPOCHS"])):
         mark(counts, numbers)
         optimizer.step()
         steps += 1
+    if run.is_main:
+        history.append(counts.sum().item())
     if epoch == 0 and run.is_main:
         print("it trains", flush=True)
 if run.is_main:
     with open("counts.json", "w") as file:
         json.dump(counts.detach().tolist(), file)
+    print("history:", history)
 """
 
 
@@ -95,6 +98,7 @@ def test_the_second_node_continues_as_rank_0_when_the_first_is_killed(nodes: lis
     shutil.rmtree(lost.directory.parent)
     ended = finished(start(nodes[::-1], 29522, EPOCHS="3"))
     assert "continues after step 10" in ended.out
+    assert "history: [64.0, 128.0, 192.0]" in ended.out
     assert counts(ended) == [3.0] * 64
     steps = [metric["step"] for metric in ended.metrics if metric["step"] not in (9, 10)]  # worker 0 never sent these
     assert steps == [*range(1, 9), *range(11, 3 * STEPS + 1)]

@@ -1,4 +1,4 @@
-"""A script that is started again goes on with the numbers that it keeps, and is told of those that it does not."""
+"""A script that is started again goes on with the numbers that it keeps."""
 
 from __future__ import annotations
 
@@ -63,17 +63,17 @@ def test_a_worker_that_is_replaced_has_its_own_numbers_again(workers: str, runne
     last = {"2": "last rate 0.0333 0", "1": "last rate -0.9667 0"}  # after 30 batches of each worker, and after 60
     assert ended.log(0).splitlines()[-1] == last[workers]
     assert "run.keep" not in ended.err
-    assert ("the state of the Linear begins anew" in ended.err) == (workers == "1")
+    assert "begins anew" not in ended.err
 
 
-@pytest.mark.slow
-def test_numbers_and_averages_that_a_replacement_has_lost_are_named(runner: Runner) -> None:
-    ended = runner.run(SCRIPT, args=["dies"])
+@pytest.mark.long
+@pytest.mark.parametrize(("limit", "last"), [("256", "0.0333"), ("0", "0.4667")])
+def test_a_replacement_has_its_counter_without_run_keep_unless_that_is_off(
+    limit: str, last: str, runner: Runner
+) -> None:
+    ended = runner.run(SCRIPT, "--save-variables", limit, args=["dies"])
     assert ended.code == 0, ended.err
-    told = [event["text"] for event in ended.events if event.get("kind") == "alarm"]
-    assert ["step was 14 and is 1" in text for text in told] == [True, False]
-    assert "kept = run.keep(step=0) before the loop" in told[0]
-    assert "run.keep(average) before the loop" in told[1]
+    assert ended.log(0).splitlines()[-1].split() == ["last", "rate", last]
 
 
 @pytest.mark.long

@@ -339,6 +339,7 @@ def test_a_replacement_whose_script_continues_from_its_own_checkpoint_loses_no_e
 
 SIZED = """
 import json
+import os
 from pathlib import Path
 
 from counting import job, mark
@@ -348,8 +349,7 @@ import paceline
 run = paceline.init()
 counts, optimizer, loader = job(96, size=int(Path("size").read_text()))
 optimizer, loader = run.wrap(optimizer, loader)
-with open("hashes", "a") as file:
-    file.write(f"{hash('a label')} ")
+Path(f"hash-{os.getpid()}").write_text(str(hash("a label")))
 for _ in range(2):
     for (numbers,) in loader:
         mark(counts, numbers)
@@ -380,7 +380,7 @@ def test_with_another_batch_size_each_sample_still_counts_once_an_epoch(
         ended = resumed(runner, ended, "--steps", "1000" if place == len(sizes) else "5")
         assert ended.code == 0, ended.err
     assert json.loads((ended.directory / "counts.json").read_text()) == [2] * 96
-    hashes = (runner.folder / "hashes").read_text().split()
+    hashes = [path.read_text() for path in runner.folder.glob("hash-*")]
     assert (len(hashes), len(set(hashes))) == (2 + 2 * len(sizes), 1)
 
 
@@ -412,10 +412,10 @@ def test_what_a_script_prints_and_saves_for_epochs_that_it_repeats_is_left_out(r
     ended = resumed(runner, first, "--steps", "99")
     assert ended.code == 0, ended.err
     lines = [line for line in ended.out.splitlines() if not line.startswith("{")]
-    assert lines == ["begins", "built", "epoch 2 has 8", "epoch 3 has 16"]
+    assert lines == ["begins", "built", "epoch 2 has 16", "epoch 3 has 16"]
     assert "the script repeats finished epochs; what it prints there is left out" in ended.err
     saved = [torch.load(ended.folder / f"{epoch}.pt") for epoch in range(4)]  # noqa: TID251  # the script's own files
-    assert saved == [16, 16, 8, 16]
+    assert saved == [16] * 4
 
 
 # The schedule computes with numpy, and the loss is not a number.

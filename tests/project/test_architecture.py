@@ -21,6 +21,7 @@ FOLDERS = """
     params  data  codecs
     memory
     engine/process
+    engine/variables
     engine/exchange
     engine/checkpoint
     engine/steps

@@ -86,7 +86,7 @@ class Life:
         worker = Worker(seat)
         # Simulated scripts have no counters to restore after a death.
         record: Any = seat.own_record
-        record.note_loop, record.write_record, record.saved, record.resume = (lambda *_: None,) * 4
+        record.write_record = lambda *_: None
         record.restore = lambda load: load and load()
         model: Any = SimpleNamespace(training=True)
         worker.knows([model])

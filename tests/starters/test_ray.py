@@ -12,6 +12,7 @@ from tests.support.hosts.ray_nodes import COUNT, a_third_worker_joins, node
 from tests.support.hosts.scripts import TRAIN
 from tests.support.hosts.stage_scripts import KILLING, parameters
 from tests.support.processes.edited_script import write_project
+from tests.support.processes.habit_scripts import BATCH_SIZE, EPOCHS, SAMPLES, Case, result_in
 from tests.support.processes.kills import COUNTING, FOREVER
 from tests.support.processes.runner import Runner
 
@@ -160,3 +161,14 @@ def test_a_new_actor_trains_the_program_of_the_start(runner: Runner, cluster: An
     ended = runner.run("train.py", "--engine", "ray", "--ray-address", cluster.address, "--workers", "2")
     said = ended.out + ended.err
     assert (ended.code, "learnt 1.00" in said, "note: settings.json is different" in said) == (0, True, True), said
+
+
+@pytest.mark.long
+def test_a_killed_worker_gets_its_variables_back(runner: Runner, cluster: Any) -> None:
+    case = Case("module", ("counter", "closure", "best_weights"), rank=1, step=15, place="after")
+    cluster.add_node(**node(1))
+    options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "2", "--check-first-step", "off")
+    ended = runner.run(case.script, *options, args=case.arguments("kill"))
+    assert (ended.code, (runner.folder / "struck").exists()) == (0, True), ended.err
+    result, batches = result_in(ended.out), EPOCHS * SAMPLES // BATCH_SIZE
+    assert (result["counter"], result["closure"], result["best_weights"]) == (batches, batches // 2 + 1, True)

@@ -7,7 +7,8 @@ This is the state of random generators, schedulers and objects in ``run.keep``, 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Protocol
 
@@ -23,12 +24,13 @@ from paceline.engine.checkpoint.script_setup import ScriptSetup
 from paceline.engine.exchange.average_buffers import ModelBuffers
 from paceline.engine.process import table_scalings
 from paceline.errors import ConfigError
-from paceline.params.packing import Tensors, pack, unpack
+from paceline.params.packing import Tensors, pack, tensor_of, unpack
 from paceline.protocol.applied_steps import RecentSteps
 
 # Makes the embedding servers snapshot their rows. Arguments: the checkpoint's number, and for each optimizer the recent
 # steps that the snapshot must include.
 KeepRows = Callable[[int, dict[int, RecentSteps]], SavedRows]
+VARIABLES = "variables"  # in a worker's state: the key of their snapshot, and of the loader in whose loop it was taken
 
 
 class KeptOptimizer(schedulers.HasOptimizer, Protocol):
@@ -52,13 +54,16 @@ class Keeper:
     def __init__(self) -> None:
         self._objects: list[Any] = []
         self.values = KeptValues()
-        self._buffers: list[ModelBuffers] = []
+        self.buffers: list[ModelBuffers] = []
         self.models: list[nn.Module] = []  # the wrapped models
         # A callback that restores hyper-parameters and model buffers. Set if a state was loaded before the script
         # wrapped its optimizers; call it once they are wrapped.
         self.rest: Callable[[], None] | None = None
         self.rows: KeepRows | None = None  # takes a snapshot on the embedding servers, if the script uses any
         self.setup: ScriptSetup | None = None  # applies edited hyper-parameters; None in a remote worker's proxy
+        self.before_checkpoint: Callable[[], None] = lambda: None
+        self.is_in_snapshot = False  # True if a replacement gets its state from its snapshot (``kept_state.py``)
+        self.snapshot_of_variables: Callable[[], tuple[int, bytes] | None] = lambda: None
 
     @property
     def objects(self) -> Sequence[Any]:
@@ -87,13 +92,18 @@ class Keeper:
         return any(item is known for known in (*self._objects, *self.values))
 
     def add_buffers(self, buffers: ModelBuffers) -> None:
-        self._buffers.append(buffers)
+        self.buffers.append(buffers)
 
     def state(self, exchanges: Sequence[KeptOptimizer], tensors: Tensors, *, random: bool = False) -> dict[str, Any]:
         """Returns the worker's state as a document, and adds its tensors to ``tensors`` (aliases, to be copied before
-        the next step). ``random``: includes random generators. Raises ConfigError."""
+        the next step). ``random``: includes random generators and the script's variables, as a checkpoint does. Raises
+        ConfigError."""
+        if random:
+            self.before_checkpoint()
         states = {"random": pack(random_states(), tensors, "random")} if random else {}
-        buffers = [buffer for model in self._buffers for _, buffer in model]
+        if random and (variables := self.snapshot_of_variables()) is not None:
+            states[VARIABLES], tensors[VARIABLES] = variables[0], tensor_of(variables[1])
+        buffers = [buffer for model in self.buffers for _, buffer in model]
         objects = self._without_schedulers()
         return states | {
             "objects": [pack(o.state_dict(), tensors, f"kept.{i}") for i, o in enumerate(objects)],
@@ -146,9 +156,24 @@ class Keeper:
             exchange.load_own_state(unpack(own, tensors))
         if self.setup is not None:
             self.setup.after_restoring(document.get("setup"), is_checkpoint="random" in document)
-        places = [(model, place) for model in self._buffers for place in range(len(model))]
+        places = [(model, place) for model in self.buffers for place in range(len(model))]
         for (model, place), value in zip(places, document["buffers"], strict=True):
             model.set(place, unpack(value, tensors))
+
+    @contextmanager
+    def unchanged(self, exchanges: Sequence[KeptOptimizer], *, random: bool) -> Iterator[Callable[[], None]]:
+        """Holds the schedulers during the block, and restores the worker's state after it. ``random``: also the global
+        random generators. Yields a function that restores the state at once. Raises ConfigError."""
+        tensors: Tensors = {}
+        document, states = self.state(exchanges, tensors), random_states()
+        tensors = {key: tensor.clone() for key, tensor in tensors.items()}
+        try:
+            with schedulers.held(self.find_schedulers(exchanges)):
+                yield partial(self.load, document, tensors, exchanges)
+        finally:
+            self.load(document, tensors, exchanges)
+            if random:
+                load_random_states(states)
 
     def find_schedulers(self, exchanges: Sequence[schedulers.HasOptimizer]) -> list[LRScheduler]:
         """Returns the script's learning-rate schedulers, in the order of their creation."""
@@ -158,9 +183,11 @@ class Keeper:
         """Returns the class names of the kept objects and schedulers whose state cannot be recomputed from a step
         count, such as ``ReduceLROnPlateau``.
         """
-        known = self.find_schedulers(exchanges)
-        others = [item for item in known if not schedulers.needs_nothing(item)]
-        return [type(item).__name__ for item in (*self._without_schedulers(), *others)]
+        return [type(item).__name__ for item in self.with_history(exchanges)]
+
+    def with_history(self, exchanges: Sequence[schedulers.HasOptimizer]) -> list[Any]:
+        others = [item for item in self.find_schedulers(exchanges) if not schedulers.needs_nothing(item)]
+        return [*self._without_schedulers(), *others]
 
     def _without_schedulers(self) -> list[Any]:
         return [item for item in self._objects if not isinstance(item, LRScheduler)]

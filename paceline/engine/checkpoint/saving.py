@@ -15,13 +15,14 @@ from typing import Any
 
 from paceline.engine.checkpoint import snapshot
 from paceline.engine.checkpoint.checkpoints import ROWS
-from paceline.engine.checkpoint.keeping import Keeper
+from paceline.engine.checkpoint.keeping import VARIABLES, Keeper
 from paceline.engine.checkpoint.save_times import SaveTimes
 from paceline.engine.exchange.exchange import Exchange
 from paceline.engine.exchange.recent_steps import recent_steps
 from paceline.engine.process.context import Context
+from paceline.engine.variables.variable_files import STEM
 from paceline.errors import PacelineError, warning
-from paceline.params.packing import Tensors
+from paceline.params.packing import Tensors, tensor_of
 from paceline.protocol import messages
 from paceline.protocol.log import Entry
 
@@ -49,6 +50,8 @@ class Saving:
         self._due = self._step = self._saved = 0
         self._shares = False
         self.keeper = keeper
+        # Gets a new snapshot of the script's variables, if there is one, and returns the file with the newest.
+        self.file_of_variables: Callable[[tuple[int, memoryview] | None], bytes] = lambda _: b""
         # Index of each optimizer with embeddings on servers -> the last step that was reported for these servers.
         self.followed: Mapping[int, int] = {}
         self._rows_s = 0.0  # estimated training time lost to writing the last checkpoint's embedding rows
@@ -109,7 +112,8 @@ class Saving:
             tensors: Tensors = {}
             name = f"worker-{self._context.rank}"
             own = self.keeper.state(self._exchanges, tensors, random=True) | self._own_state()
-            snapshot.send(self._context.channel, self._saved, 0, {name: tensors}, {name: own})
+            groups = {name: tensors} | self._variables(own, tensors)
+            snapshot.send(self._context.channel, self._saved, 0, groups, {name: own})
         except PacelineError as error:
             self._saved = max(self._due, self._saved)
             if not (self._is_optional and self._has_warned):
@@ -118,6 +122,12 @@ class Saving:
             self._has_warned = self._is_optional
         self._times.saved(time.monotonic() - begun_s + self._rows_s)
         self._due, self._shares = 0, False
+
+    def _variables(self, own: dict[str, Any], tensors: Tensors) -> dict[str, Tensors]:
+        """Takes the script's variables out of the worker's state, and returns them as a file of their own."""
+        loader, new = own.pop(VARIABLES, None), tensors.pop(VARIABLES, None)
+        data = self.file_of_variables(None if new is None else (loader, new.numpy().data))
+        return {f"{STEM}{self._context.rank}": {VARIABLES: tensor_of(data)}} if data else {}
 
     @property
     def _is_optional(self) -> bool:

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import gc
 import inspect
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import wraps
 from itertools import count
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
@@ -84,6 +86,19 @@ def load(schedulers: Sequence[LRScheduler], saved: Sequence[tuple[str, Any]], te
     for scheduler, (name, its_state) in zip(reversed(schedulers), reversed(saved), strict=False):
         if its_state is not None and name == type(scheduler).__qualname__:
             scheduler.load_state_dict(unpack(its_state, tensors))
+
+
+@contextmanager
+def held(schedulers: Sequence[LRScheduler]) -> Iterator[None]:
+    """Makes ``step()`` of these schedulers do nothing during the block."""
+    own_steps = [vars(one).get("step") for one in schedulers]
+    for one in schedulers:
+        vars(one)["step"] = wraps(one.step)(lambda *_, **__: None)  # ``needs_nothing`` reads the signature
+    try:
+        yield
+    finally:
+        for one, step in zip(schedulers, own_steps, strict=True):
+            vars(one).update(step=step) if step is not None else vars(one).pop("step")
 
 
 _CHANGED = ("lr", "momentum", "betas")  # the settings of an optimizer that torch's schedulers change

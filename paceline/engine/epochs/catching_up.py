@@ -35,13 +35,16 @@ class CatchingUp:
         elif not self.joined:
             passes = {loader: self._board.passes(loader)[self._rank] for loader in range(COLLECTIVES)}
             self._behind = {loader: count for loader, count in passes.items() if count}
-        self.last_begun = 0  # ID of the epoch in which the replaced process got its last batch; 0 if unknown
+        self.last_begun = 0  # ID of the epoch in which the replaced process was last; 0 if unknown
         self.has_ghost = False  # True while the script computes on a dummy batch, for lack of a real one in this epoch
+        self.is_replaying_batches = False  # True while the script repeats the batches after its variables' snapshot
         self.joined_in: int | None = None  # the loader in whose current epoch this worker joined the run, if any
         self.last: int | None = None  # loader of the epoch that the script has replayed most recently
         # ``_restore`` loads the script's schedulers and hyper-parameters. None once the script has got a real batch.
         self._restore: Callable[[], None] | None = None
         self._is_restored = True
+        self.discards = 0  # how often ``discard_changes`` was called
+        self.had_ghost = False  # True once the script has got a dummy batch in an epoch that was not finished
         self.is_to_ask = False  # True until this joining worker has copied another worker's schedulers
 
     @property
@@ -54,17 +57,37 @@ class CatchingUp:
         """True while the script replays finished epochs. If the run has already begun the next epoch, stays True until
         this worker takes part in the run's steps.
         """
-        return self.is_behind or (not self.joined and self.last is not None and self._had_begun_next())
+        return self.is_behind or (not self.joined and self.last is not None and self.had_begun_next())
+
+    @property
+    def is_repeating_changes(self) -> bool:
+        """True while the run's parameters already include what the script loads or changes."""
+        return self.is_behind or (self.is_repeating and not self.is_added)
+
+    @property
+    def has_newest_parameters(self) -> bool:
+        """True if no other worker has trained on while this one has caught up."""
+        return self.resumed is not None or not self.others
+
+    def discard_changes(self) -> None:
+        """Overwrites what the script has loaded into its parameters, or changed in place, with the run's values."""
+        self.discards += 1
+        for exchange in self._exchanges:
+            exchange.discard_changes()
 
     @property
     def is_through(self) -> bool:
         """True once a resumed script has replayed all finished epochs. After a checkpoint from the middle of an epoch,
         stays False until this worker takes part in the run's steps."""
-        return self.resumed is not None and self.last is not None and not self.is_repeating
+        return self.resumed is not None and self.last is not None and not (self.is_behind or self._is_within_epoch())
 
-    def _had_begun_next(self) -> bool:
+    def _is_within_epoch(self) -> bool:
+        return self.resumed is not None and any(map(_is_begun, self.resumed.state["loaders"]))
+
+    def had_begun_next(self) -> bool:
+        """True if the run has begun the first epoch that is not finished."""
         if self.resumed is not None:
-            return any(map(_is_begun, self.resumed.state["loaders"]))
+            return self._is_within_epoch() or self._is_next(self.last_begun)
         if self.is_added:
             return True
         return self.had_stepped_in_next or self._is_next(self.last_begun)
@@ -120,18 +143,26 @@ class CatchingUp:
     @property
     def is_muted(self) -> bool:
         """True while the script computes on a dummy batch, so that its optimizer steps have no effect."""
-        return self.has_ghost or bool(self._ghosts)
+        return self.has_ghost or self.is_replaying_batches or bool(self._ghosts)
 
     @property
     def is_complete(self) -> bool:
         """True once this worker's schedulers and hyper-parameters are up to date, so that others may copy them."""
-        return self._is_restored and not self.has_ghost and not self.is_to_ask
+        return self._is_restored and not (self.has_ghost or self.is_replaying_batches or self.is_to_ask)
 
     def begin_replay(self, loader: int, is_training: bool) -> None:
         """Records which finished pass the script replays now. The script gets only a dummy batch."""
         trained = self._was_trained(loader)
         counts = not self.joined and loader in self._behind and not self._is_evaluation(loader)
         self._ghosts[loader] = (_TRAINED if trained else _EVALUATED) if counts and (not trained or is_training) else 0
+
+    def is_replaying_epoch(self, loader: int) -> bool:
+        return self._ghosts.get(loader) == _TRAINED
+
+    def note_look(self, loader: int) -> None:
+        """Records that the script has only looked at a batch, as ``next(iter(loader))`` does: that is no epoch."""
+        if self.is_replaying_epoch(loader):
+            self._ghosts[loader] = 0
 
     def end_replay(self, loader: int) -> tuple[bool, bool]:
         """Ends a pass over a loader. Returns two flags: whether the pass was only a replay with a dummy batch, and
@@ -145,6 +176,14 @@ class CatchingUp:
                 del self._behind[loader]
             self.last = loader
         return counts is not None, counts == _TRAINED
+
+    def replayed_epochs(self, loader: int) -> int:
+        return self._done.get(loader, 0)
+
+    def note_begun(self, epoch_id: int) -> None:
+        """Records that the replaced process had begun this epoch, even if it got no batch of it."""
+        if self._is_next(epoch_id):
+            self.last_begun = epoch_id
 
     def _was_trained(self, loader: int) -> bool:
         """True if the finished passes over this loader were training epochs."""
@@ -162,6 +201,7 @@ class CatchingUp:
         have read all batches.
         """
         self.has_ghost = is_first and (may_be_empty or self._restore is not None)
+        self.had_ghost |= self.has_ghost
         return self.has_ghost
 
     def undo_ghost(self) -> None:

@@ -126,6 +126,8 @@ class Membership:
             for exchange in self._exchanges:  # wait until the dead worker's last step is complete
                 # Stop waiting when another worker dies: only this worker may be left to clean up after it.
                 board.wait(lambda one=exchange.meeting, heard=alarms: board.alarms != heard or one.no_dead_in_round())  # type: ignore[misc]
+        is_applied = self._has_last_changes()
+        keeps_changes = catching_up.has_newest_parameters and catching_up.last is not None and not is_applied
         catching_up.joined = self._collectives.takes_part = True
         catching_up.is_to_ask = resumed is None
         for exchange in self._exchanges:
@@ -138,12 +140,16 @@ class Membership:
             if ended in self._parking.trained_on:
                 self._progress.passes -= 1
             self._parking.at_end(ended)
+        for exchange in self._exchanges if is_applied and catching_up.has_newest_parameters else ():
+            exchange.loads.catch_up()
         if resumed is not None:
+            if is_applied:
+                catching_up.discard_changes()
             self._restore_checkpoint(resumed)
             self._ending.stop_if_done()
             return True
         for exchange in self._exchanges:
-            exchange.join()
+            exchange.join(keeps_changes=keeps_changes)
         if board.owes:
             self.hear()
         self._progress.catch_up()
@@ -160,6 +166,15 @@ class Membership:
         self._progress.start_clock()
         self._ending.follow()
         return True
+
+    def _has_last_changes(self) -> bool:
+        """True if the run's parameters may include the script's changes after the last finished epoch."""
+        catching_up, job = self._catching_up, self._context.job
+        if catching_up.resumed is not None or job.assign == "lease" or job.batches_per_step:
+            return catching_up.had_begun_next()
+        with self._lock:
+            self._settling.settle_places()
+        return catching_up.had_stepped_in_next
 
     def _begin_as_slowest(self, loaders: int, begins: int | None) -> bool:
         """Sets this new worker's counts of finished epochs to those of the slowest worker. Returns False if this worker
@@ -188,7 +203,8 @@ class Membership:
         told = self._handover.request_state()
         if told is None:
             self._record.restore(None)
-            if kinds := self._saving.keeper.kinds_of_history(self._exchanges):
+            keeper = self._saving.keeper
+            if not keeper.is_in_snapshot and (kinds := keeper.kinds_of_history(self._exchanges)):
                 self._context.channel.send(messages.Alarm(_lost(kinds)))
             return
         restore = partial(self._record.restore, partial(self._handover.load_state, told))
@@ -211,7 +227,7 @@ class Membership:
                 # Restore the RNG state only if this rank has saved it: two workers must not draw the same random
                 # numbers.
                 self._saving.keeper.load(document, tensors, self._exchanges, random=is_its_own)
-                if is_its_own and "record" in document:  # checkpoints of version 0.1.0 have no "record" entry
+                if is_its_own and "record" in document:  # only checkpoints of version 0.2.0 have this entry
                     self._record.resume(document["record"])
                 for loader, samples in document["pass_samples"].items() if is_its_own else ():
                     if int(loader) in progress.samples_before:

@@ -52,6 +52,7 @@ class Batches:
         self._reading: int | None = None  # number of the loader whose batches the script trains on
         self._stepped_from: int | None = None  # the loader that the last step trained on
         self._verdicts: dict[int, bool] = {}  # loader -> True if a gradient computed from its batches was applied
+        parts.stored_variables.places, parts.stored_variables.epoch_of = self._places, self.epoch
         self.balance: Sizes | None = None  # chooses batch sizes by speed; None without ``--balance``
         if context.job.balance and context.job.workers > 1:
             self.balance = Sizes(
@@ -74,6 +75,8 @@ class Batches:
         return self.count - 1
 
     def epoch(self, loader: int) -> int:
+        if self._catching_up.is_replaying_epoch(loader):
+            return self._catching_up.replayed_epochs(loader)
         own = self._own.number(loader)
         return self._number(loader) if own is None or not self._latest[loader].trains else own
 
@@ -150,7 +153,8 @@ class Batches:
         self._membership.answer()
 
     def reads(self, loader: int, mark: int) -> None:
-        if mark and self._deals.is_shared and self._own.number(loader) is None:
+        is_current = self._own.number(loader) is None and not self._catching_up.is_replaying_epoch(loader)
+        if mark and self._deals.is_shared and is_current:
             self._context.channel.send(messages.Reads(loader, mark, is_batch=True, epoch=self._number(loader)))
 
     def fetched(self, loader: int) -> None:
@@ -273,13 +277,13 @@ class Batches:
     # --- checkpoints ---
 
     def own(self) -> dict[str, Any]:
-        """Returns this worker's progress for a checkpoint: its losses since the stop rules last checked the loss, its
-        number of samples in each loader's current epoch, and its script's counters.
+        """Returns this worker's progress for a checkpoint: its losses since the stop rules last checked the loss, and
+        its number of samples in each loader's current epoch.
         """
         inside = {
             str(loader): self._progress.samples - before
             for loader, before in self._progress.samples_before.items()
             if loader in self._places
         }
-        own = {"look": list(self._progress.look), "pass_samples": inside, "record": self._record.saved()}
+        own = {"look": list(self._progress.look), "pass_samples": inside}
         return own | {"is_behind": self._membership.is_new_to_steps}

@@ -1,19 +1,16 @@
 """Records a script's counters before each training batch, so that a restarted worker can restore them.
 
 A restarted script runs each finished epoch with only one batch, so everything that it counts per batch is too low. The
-record restores the step counts of learning-rate schedulers and the numbers given to ``run.keep``. It also has the
-script's other numeric variables: if they differ after a restart, a warning says how to keep them.
+record restores the step counts of learning-rate schedulers and the numbers given to ``run.keep``. The script's other
+variables have snapshots of their own (``script_variables.py``).
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
-from typing import Any
 from weakref import ref
 
 import msgspec
-from torch import nn, optim
 from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.engine.checkpoint.keeping import Keeper
@@ -22,15 +19,12 @@ from paceline.engine.epochs.catching_up import CatchingUp
 from paceline.engine.epochs.position import done_in
 from paceline.engine.exchange.exchange import Exchange
 from paceline.engine.process.context import Context
-from paceline.engine.steps.script_numbers import Number, ScriptNumbers, is_number
-from paceline.engine.steps.weight_averages import WeightAverages
 from paceline.engine.steps.worker_progress import Progress
-from paceline.errors import warning
+from paceline.memory.board import Board
 from paceline.memory.records import ROOM_BYTES
 from paceline.params import optimizers
-from paceline.protocol import messages
 
-_WHY = "it repeats each finished epoch with one batch, and paceline does not keep its variables"
+Number = bool | int | float | None  # None: the script has not computed the value yet, such as its best loss
 
 
 class Record(msgspec.Struct, array_like=True):
@@ -39,8 +33,14 @@ class Record(msgspec.Struct, array_like=True):
     schedules: list[int] = []  # number of steps that each learning-rate scheduler has taken
     pace: list[int] = []  # for each scheduler, how many steps it takes per optimizer step
     kept: dict[str, Number] = {}
-    # The script's numeric variables outside ``run.keep``: name -> (value before the first batch, current value).
+    # Only in checkpoints of version 0.2.0: the name of a script's variable -> (its first value, its current value).
     carried: dict[str, tuple[Number, Number]] = {}
+
+
+def finished_epochs(board: Board, worker: int) -> int:
+    """Returns how many epochs the run had finished when ``worker`` got its last batch; -1 before its first."""
+    written = board.records.read(worker)
+    return msgspec.msgpack.decode(written, type=Record).passes if written else -1
 
 
 class OwnRecord:
@@ -54,13 +54,12 @@ class OwnRecord:
     ) -> None:
         self._context, self._exchanges, self._progress, self._keeper = context, exchanges, progress, keeper
         self._before: Record | None = None  # the replaced process's last record; None once this process trains
-        self._is_restarted = not catching_up.joined and not catching_up.is_added
-        if self._is_restarted and catching_up.resumed is None and (written := context.board.records.read(context.rank)):
+        is_replacement = not catching_up.joined and not catching_up.is_added and catching_up.resumed is None
+        if is_replacement and (written := context.board.records.read(context.rank)):
             self._before = msgspec.msgpack.decode(written, type=Record)
             catching_up.last_begun = self._before.place[0]
         self._catching_up = catching_up
         self._replayed: object = None  # the hyper-parameters at the end of the last replayed epoch
-        self._numbers = ScriptNumbers(self._is_left_out)
         self._replays: list[Replay] | None = None
         self._schedules: list[ref[LRScheduler]] = []
         # (finished epochs, number of optimizers) at the last search for the script's schedulers
@@ -68,39 +67,13 @@ class OwnRecord:
         self._pace: list[int] = []  # for each scheduler, how many steps it takes per optimizer step
         # At the last optimizer step: (this worker's steps, finished epochs, step count of each scheduler).
         self._counted = 0, -1, list[int]()
-        self._first: dict[str, Number] = {}  # values of the script's numeric variables before its first batch
-        self._averages: WeightAverages | None = None  # finds weight averages (EMA); only set after a restart
-        self._found: dict[str, Any] = {}  # name -> weight average (such as an EMA) that the restart has reset
-        self._looks = 2  # how many more batches trigger a search for EMA models that the restart has reset
-        # Of the restarted workers, only the lowest rank warns, and only after its first restart.
-        self._tells = sum(context.board.deaths[: context.rank + 1]) <= 1
-        self._who = f"the script of worker {context.rank} was started again, and"
-
-    def saved(self) -> str:
-        """Returns the script's current counters, encoded as a hex string for a checkpoint."""
-        return msgspec.msgpack.encode(self.now()).hex()
 
     def resume(self, saved: str) -> None:
-        """Loads the script's counters from a checkpoint. Call it after the values of ``run.keep`` are loaded. Also
-        restores variables that the user has moved into ``run.keep`` since the checkpoint was saved.
-        """
-        self._tells = self._context.rank == 0
-        self._who = "the script was started again, and"
-        self._before = before = msgspec.msgpack.decode(bytes.fromhex(saved), type=Record)
+        """Restores the variables that the user has moved into ``run.keep`` since version 0.2.0 saved this record in a
+        checkpoint."""
+        before = msgspec.msgpack.decode(bytes.fromhex(saved), type=Record)
         new = {name.rpartition(".")[2]: now for name, (_, now) in before.carried.items()}
         self._keeper.values.load({name: now for name, now in new.items() if name not in before.kept})
-
-    def note_loop(self) -> None:
-        """Finds the script's numeric variables and their initial values. Called when a loop over a loader begins."""
-        self._numbers.find()
-        if self._progress.batches == 0:
-            self._first = self._numbers.numbers_by_name() | self._first
-        if self._is_restarted and self._exchanges:
-            self._is_restarted = False
-            self._averages = WeightAverages([one.parameters for one in self._exchanges], self._keeper.has)
-
-    def _is_left_out(self, item: Any) -> bool:
-        return isinstance(item, nn.Module | optim.Optimizer | LRScheduler) or self._keeper.has(item)
 
     # --- while the script trains ---
 
@@ -108,26 +81,13 @@ class OwnRecord:
         """Writes the script's counters to shared memory, before each training batch and when no batch is left.
         ``place``: (ID of the epoch, number of batches read).
         """
-        now = self.now(place)
-        if self._before is not None:
-            before, self._before = self._before, None
-            self._tell_numbers(before, now)
-        if self._averages is not None:
-            self._tell_averages(self._averages)
-        if not (now.schedules or now.kept or now.carried):
-            return
+        kept = {name: value for name, value in self._keeper.values.state().items() if _is_number(value)}
+        now, self._before = Record(self._progress.passes, place, self._count_schedules(), self._pace, kept), None
         encoded = msgspec.msgpack.encode(now)
         if len(encoded) > ROOM_BYTES:  # only if the script has hundreds of variables or schedulers
             shorter = Record(now.passes, place, now.schedules, now.pace), Record(now.passes, place)
             encoded = next(one for one in map(msgspec.msgpack.encode, shorter) if len(one) <= ROOM_BYTES)
         self._context.board.records.write(self._context.rank, encoded)
-
-    def now(self, place: tuple[int, int] = (0, 0)) -> Record:
-        kept = {name: value for name, value in self._keeper.values.state().items() if is_number(value)}
-        carried = {
-            name: (self._first.get(name, value), value) for name, value in self._numbers.numbers_by_name().items()
-        }
-        return Record(self._progress.passes, place, self._count_schedules(), self._pace, kept, carried)
 
     def _count_schedules(self) -> list[int]:
         counts = [one.last_epoch for one in self._outer()]
@@ -238,48 +198,8 @@ class OwnRecord:
             if len(groups) == len(exchange.optimizer.param_groups):
                 exchange.load_settings(groups)
 
-    def _tell_numbers(self, before: Record, now: Record) -> None:
-        """Warns of the script's numeric variables that the restart has reset. Skips variables whose initial value has
-        changed, since the script probably restores them itself.
-        """
-        lost = {
-            name: (first, was, now.carried[name][1])
-            for name, (first, was) in before.carried.items()
-            if name in now.carried and now.carried[name][0] == first and was not in (first, now.carried[name][1])
-        }
-        if lost and before.passes == now.passes:
-            self._tell(*_begun_anew(lost))
 
-    def _tell_averages(self, averages: WeightAverages) -> None:
-        self._found |= averages.find()
-        self._looks -= 1
-        if not self._looks:
-            self._averages = None
-            if self._found:
-                self._tell(*_averages_anew(self._found))
-            self._found = {}
-
-    def _tell(self, what: str, fix: str) -> None:
-        if self._tells:
-            text = warning(f"{self._who} {what}", why=_WHY, fix=fix)
-            self._context.channel.send(messages.Alarm(text))
-
-
-def _begun_anew(lost: dict[str, tuple[Number, Number, Number]]) -> tuple[str, str]:
-    names = {name.rpartition(".")[2]: name for name in lost}
-    given = ", ".join(f"{short}={_shown(lost[name][0])}" for short, name in names.items())
-    told = ", ".join(f"{name} was {_shown(was)} and is {_shown(now)}" for name, (_, was, now) in lost.items())
-    used = ", ".join(f"kept.{short}" for short in names)
-    return f"has lost numbers: {told}", f"kept = run.keep({given}) before the loop, and {used} in it"
-
-
-def _shown(value: Number) -> str:
-    """Returns the number as a Python expression, such as ``float("inf")``."""
-    return f'float("{value}")' if value is not None and math.isinf(value) else repr(value)
-
-
-def _averages_anew(found: dict[str, Any]) -> tuple[str, str]:
-    bare = [name for name, one in found.items() if not (hasattr(one, "state_dict") and hasattr(one, "load_state_dict"))]
-    methods = f"; the class of {bare[0]} needs state_dict() and load_state_dict()" if bare else ""
-    names = ", ".join(found)
-    return f"averages the weights anew in {names}", f"run.keep({names}) before the loop{methods}"
+def _is_number(value: object) -> bool:
+    """True for values that can be recorded: None, a bool, a 64-bit int, or a float other than NaN."""
+    kind = type(value)
+    return value == value if kind is float else value is None or (kind in (bool, int) and abs(value) < 2**63)  # type: ignore[arg-type]

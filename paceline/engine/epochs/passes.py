@@ -35,6 +35,8 @@ class Passes(Batches):
         # Loaders that the script left after one batch, as ``next(iter(loader))`` does -> (number of steps, version
         # counter of the gradients, samples read before the batch). The sample count is None inside another loop.
         self._taken: dict[int, tuple[int, int, int | None]] = {}
+        self._stored_variables = parts.stored_variables
+        self._replayed_from: dict[int, int] = {}  # loader -> version counter of the gradients when its replay began
         self._past = PastPasses(parts.context.directory)
         self.has_begun = False  # True once the script has iterated over a wrapped loader
         self.read_by: int | None = None  # ID of the thread that began the last loop over a loader
@@ -96,6 +98,13 @@ class Passes(Batches):
         self._context.channel.send(messages.Alarm(text))
 
     def begin_loop(self, loader: int, length: int | None, is_training: bool, marks: int) -> tuple[bool, int, bool]:
+        self._stored_variables.is_beginning = True
+        try:
+            return self._begin_loop(loader, length, is_training, marks)
+        finally:
+            self._stored_variables.is_beginning = False
+
+    def _begin_loop(self, loader: int, length: int | None, is_training: bool, marks: int) -> tuple[bool, int, bool]:
         self._marks = marks
         if self._ending.departed:
             return False, 0, False
@@ -103,7 +112,6 @@ class Passes(Batches):
             self._loaded = None
             self._warn_of_checkpoint("this checkpoint has no optimizer state", "save and load optimizer.state_dict()")
         self.has_begun, self.read_by = True, threading.get_ident()
-        self._record.note_loop()
         self.tell_left()
         self.count_taken(loader)
         self._ending.raise_if_interrupted()
@@ -111,6 +119,7 @@ class Passes(Batches):
         joins = is_training and not self._catching_up.joined
         if self._replays(loader, is_training=is_training):
             self._catching_up.begin_replay(loader, is_training)
+            self._replayed_from[loader] = marks
             return False, 0, False
         self._abandon_leases(loader)
         self.meet_left()
@@ -151,7 +160,7 @@ class Passes(Batches):
         to repeat, makes this worker join the other workers.
         """
         catching_up = self._catching_up
-        if catching_up.has_ghost:
+        if catching_up.has_ghost or catching_up.is_replaying_batches:
             return True
         if catching_up.joined:
             return False
@@ -246,13 +255,16 @@ class Passes(Batches):
         self.in_progress.discard(loader)
         self._progress.end_batch()
         self._end_steps(loader)
-        if self._ending.departed or self._caught_up(loader) or self._ending.is_interrupted:
+        if self._replayed_from.get(loader) == marks:
+            self._catching_up.note_look(loader)
+        # After Ctrl-C, a loop that ends before KeyboardInterrupt is raised has ended by ``break``.
+        if self._ending.departed or self._caught_up(loader) or self._ending.has_raised_interrupt:
             return
         self._undo_ghost()
         steps, latest = self._progress.own_steps, self._latest[loader]
         latest.was_a_look = latest.last == latest.begun + 1
         if latest.has_batch and latest.trains and (steps, marks) == (latest.steps, latest.marks):
-            before = None if self.in_progress else self._progress.samples_before[loader]
+            before = None if self.in_progress else max(self._progress.samples_before[loader], 0)
             self._taken[loader] = (steps, marks, before)
         self._leaving.append((loader, marks))
 
@@ -301,6 +313,8 @@ class Passes(Batches):
             self._record.replayed_epoch()
             self._progress.passes += 1
             self._parking.trained_on.add(loader)
+            if self._catching_up.has_newest_parameters and not self._catching_up.is_behind:
+                self._catching_up.discard_changes()
         elif loader not in self._parking.trained_on:
             self._parking.empty.add(loader)  # treats a replayed evaluation as a loop without batches
         return was
@@ -334,7 +348,7 @@ class Passes(Batches):
         is_known = loader in self._parking.trained_on
         trained = steps > 0 or (latest.has_batch and not untouched and (is_leased or is_known))
         # A worker with an empty shard counts an epoch only if the loader is known to be for training.
-        trained = trained or (latest.may_be_empty and is_known)
+        trained = trained or (latest.may_be_empty and is_known and (latest.trains or not latest.was_a_look))
         if is_leased:
             self._leases[loader].release_leases(trained=trained, is_over=self._ending.over)
         if latest.has_batch and not trained:

@@ -79,7 +79,23 @@ def tell(
         told.append(known)
     known_of_all = {"workers": len(workers), "assign": job.assign, "seed": job.seed, "splits": job.split_batches}
     known_of_all["per_step"] = job.batches_per_step
-    return known_of_all | {"loaders": told, "accounts": board.accounts.words()}
+    progress = {
+        "loaders": told,
+        "accounts": board.accounts.words(),
+        "trained_batches": trained_batches(context, leases),
+    }
+    return known_of_all | progress
+
+
+def trained_batches(context: Context, leases: Mapping[int, Leases]) -> dict[str, Any]:
+    """Returns how many batches each worker has trained on, for ``variable_files.missed_batches``. Call it under the
+    run's lock, after ``Settling.settle_places``."""
+    board = context.board
+    return {
+        "places": [board.places[index] for index in range(2 * board.width)],
+        "leases": {str(loader): [*map(one.ledger.trained, range(board.width))] for loader, one in leases.items()},
+        "in_steps": bool(context.job.batches_per_step),
+    }
 
 
 def _done(context: Context, loader: int, number: int, dealt: Dealt, worker: int) -> int:

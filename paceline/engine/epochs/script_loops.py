@@ -15,12 +15,14 @@ from typing import Protocol
 import torch
 from torch import nn
 
-from paceline.data.loader_pass import LeaseCalls, Pending
+from paceline.data.loader_pass import LeaseCalls, Pending, Restoring
 from paceline.data.read_ahead import ReadAhead
 from paceline.data.step_batches import Turns
+from paceline.engine.epochs.script_variables import ScriptVariables
 from paceline.engine.exchange.script_optimizer import ScriptOptimizer
 from paceline.engine.process.script_signals import call_late_handlers
 from paceline.engine.steps.sample_weights import gradient_marks
+from paceline.engine.variables.frames import is_item_needed
 from paceline.protocol.deals import Deal
 from paceline.protocol.loop_calls import LoopCalls
 
@@ -58,6 +60,8 @@ class PassTurns(Turns, Protocol):
     (``engine/worker/step_turns.py``) documents the methods.
     """
 
+    stepped: bool
+
     def begin_pass(self) -> None: ...
 
     def end_pass(self) -> None: ...
@@ -82,6 +86,10 @@ class ScriptLoops:
         self._turns, self._before_batch = turns, before_batch
         self._in_training_mode: dict[int, bool] = {}  # loader -> True if its last loop began in training mode
         self.models: list[nn.Module] = []
+        self.variables: ScriptVariables | None = None  # None if the script's variables are not saved
+        self.after_catching_up: Callable[[], object] = lambda: None  # called when a restarted script may have done so
+        self.before_loop: Callable[[], None] = lambda: None
+        self.has_trained = False  # True once the script has stepped, or finished a loop in training mode
         self.ahead = ReadAhead(self._version, run.read_ahead, self._is_within)
         self.has_begun = False  # True once the script has iterated over a wrapped loader
         self.batches = 0  # how many batches the script has got, of all loaders
@@ -90,6 +98,9 @@ class ScriptLoops:
         self._has_batch: set[int] = set()  # loaders of which this worker has read a batch in the current loop
         self._stepped_in: set[int] = set()  # loaders in whose last loop the script has stepped
         self._last, self._is_real = -1, True  # the loader that gave the last batch, and whether that batch was real
+        # The optimizers whose next step is on a dummy batch that the script has prefetched from a loop that is over.
+        self._prefetched_dummy = set[int]()
+        self._prefetching = set[int]()  # loaders of which the script has taken two dummy batches before it used one
         self._skips: dict[int, int] = {}
         self._is_leased: dict[int, bool] = {}
         self._pending: defaultdict[int, Pending] = defaultdict(Pending)
@@ -106,6 +117,11 @@ class ScriptLoops:
         """True while the script computes on a dummy batch, including in a finished epoch that it only replays."""
         return self.has_ghost or (not self._is_real and self._last in self._in_progress)
 
+    @property
+    def is_muted(self) -> bool:
+        """True while a restarted script replays the batches after its snapshot, up to an evaluation after the last."""
+        return self.variables is not None and self.variables.is_muted
+
     def epoch(self, loader: int) -> int:
         return self._decided.epoch(loader)
 
@@ -120,10 +136,15 @@ class ScriptLoops:
 
     def begin_loop(self, loader: int, length: int | None) -> bool:
         self.has_begun = True
+        self.before_loop()
+        self._prefetched_dummy = set()
         is_training = torch.is_grad_enabled() and (not self.models or any(model.training for model in self.models))
         version = self._version_before[loader] = self._version()
+        if self.variables is not None:
+            self.variables.before_loop(loader, self.epoch)
+        is_look = self.variables is not None and self.variables.is_first_look(loader)
         is_real, self._skips[loader], self._is_leased[loader] = self._run.begin_loop(
-            loader, length, is_training, version
+            loader, length, is_training and not is_look, version
         )
         self._keep_version()  # if this worker has just joined the run, it has cleared a dummy batch's gradients
         self._in_training_mode[loader] = is_training
@@ -133,7 +154,25 @@ class ScriptLoops:
         self._stepped_in.discard(loader)
         self._last, self._is_real = loader, is_real
         self._in_progress.add(loader)
+        if self.variables is not None:
+            if not self.has_trained:
+                self.variables.forget_initial()  # what the script sets before it trains, it sets again
+            if is_real and self.variables.pending is not None and not self.variables.pending.batches:
+                self.fetching()  # the run's state comes first, since the snapshot has older random generators
+            rereads = not (self._is_leased[loader] or self._decided.may_drop)
+            self._skips[loader] = self.variables.begin_loop(
+                loader,
+                self.epoch(loader),
+                self._skips[loader],
+                is_real=is_real,
+                is_training=is_training,
+                rereads=rereads,
+            )
+        self.after_catching_up()
         return is_real
+
+    def restoring(self, loader: int) -> Restoring | None:
+        return self.variables.restorer if self.variables is not None and self.variables.is_in(loader) else None
 
     def skip(self, loader: int) -> int:
         return self._skips[loader]
@@ -159,21 +198,34 @@ class ScriptLoops:
 
     def fetched(self, loader: int) -> None:
         self._has_batch.add(loader)
-        self._run.fetched(loader)
+        if self.variables is None or not self.variables.is_rereading(loader):
+            self._run.fetched(loader)
 
     def drawn(self, loader: int, samples: int) -> None:
         self._before_batch()
+        if self.variables is not None:
+            self.variables.before_batch(loader)
+        self.after_catching_up()
         self._last, self._is_real = loader, True
         self.batches += 1
         self._run.drawn(loader, samples)
 
-    def border(self) -> None:
+    def border(self, loader: int) -> None:
         call_late_handlers()
-        self._run.border(self._decided.saves)
+        if self.variables is not None and (self._turns is None or self._turns.stepped):
+            self.variables.after_batch(loader)
+        # A checkpoint within an evaluation would have the script's variables of an earlier batch.
+        is_within = self.variables is not None and self.variables.is_within_batch(loader)
+        self._run.border(self._decided.saves and not is_within)
 
     def needs_ghost(self, loader: int) -> bool:
         self.has_ghost = loader not in self._has_batch and self._run.needs_ghost(loader)
         return self.has_ghost
+
+    def needs_all_batches(self, loader: int, given: int) -> bool:
+        if given == 1 and self._is_unused(loader):
+            self._prefetching.add(loader)
+        return not self.over and is_item_needed()
 
     def more(self, loader: int) -> bool:
         more = self._run.more(loader)
@@ -181,16 +233,35 @@ class ScriptLoops:
         return more
 
     def end_loop(self, loader: int) -> None:
-        self._run.end_loop(loader, self._close(loader))
+        self.has_trained |= self._in_training_mode[loader]
+        self._end(loader, self._run.end_loop, has_left=False)
 
     def leave(self, loader: int) -> None:
-        self._run.left(loader, self._close(loader))
+        self._end(loader, self._run.left, has_left=True)
 
-    def _close(self, loader: int) -> int:
+    def _end(self, loader: int, report: Callable[[int, int], None], *, has_left: bool) -> None:
+        if self.variables is not None:
+            self.variables.end_loop(loader, has_left=has_left)
+        try:
+            report(loader, self._close(loader, has_left=has_left))
+        finally:
+            if self.variables is not None:
+                self.variables.after_loop(loader)
+        self.after_catching_up()
+
+    def _is_unused(self, loader: int) -> bool:
+        """True if the script is in training mode, but has computed no gradient in its loop over ``loader``."""
+        is_untouched = loader not in self._stepped_in and self._version() == self._version_before[loader]
+        return is_untouched and self._in_training_mode[loader]
+
+    def _close(self, loader: int, *, has_left: bool) -> int:
         """Ends a loop over ``loader``, and returns the version counter of the gradients. If the loop has changed no
         gradient, its batches are not queued to be read again.
         """
         self._in_progress.discard(loader)
+        had_dummy = self.has_ghost or (not self._is_real and self._last == loader)
+        if had_dummy and not has_left and (loader in self._prefetching or self._is_unused(loader)):
+            self._prefetched_dummy = set(range(len(self._exchanges)))
         if self._turns is not None and self._in_training_mode[loader] and not self._in_progress & self._stepped_in:
             self._turns.end_pass()
         if self.has_ghost:
@@ -207,15 +278,32 @@ class ScriptLoops:
         """Called before each optimizer step. Reports the batches that the script has prefetched for later steps."""
         call_late_handlers()  # runs deferred signal handlers, in case the script has no wrapped loader to do so
         self._stepped_in |= {self._last} & self._in_progress
+        if not self._is_real:
+            self._version()  # notices a dummy batch's gradients before the script clears them
         self.ahead.use()
         for loader in self._version_before:
             if (held := self.ahead.held(loader)) != self._held.get(loader, 0):
                 self._held[loader] = held
                 self._run.holds(loader, held)
+        if self.variables is not None:
+            self.variables.stepping(reads_ahead=any(self._held.values()))
+        if not self.has_trained:
+            self.has_trained = True
+            self.after_catching_up()
+
+    def is_step_void(self, index: int, *, takes_it: bool = False) -> bool:
+        """True if the next step of optimizer ``index`` is on a replayed batch, or on a prefetched dummy batch."""
+        is_dummy = index in self._prefetched_dummy and not self.over
+        if is_dummy and takes_it:
+            self._prefetched_dummy.remove(index)
+            self._exchanges[index].forget_gradients()
+        return is_dummy or (self.variables is not None and self.variables.is_replaying)
 
     def script_ended(self) -> None:
         """Ends the loops that are still open. Called when the script has ended."""
         self.ahead.end_deferred()
+        if self.variables is not None:
+            self.variables.finish()
         self._run.ended(self._version())
 
     def forget_gradients(self) -> None:

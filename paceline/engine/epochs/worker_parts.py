@@ -12,6 +12,7 @@ from paceline.engine.epochs.catching_up import CatchingUp
 from paceline.engine.epochs.leases import Leases
 from paceline.engine.epochs.own_record import OwnRecord
 from paceline.engine.epochs.settling import Settling
+from paceline.engine.epochs.stored_variables import StoredVariables
 from paceline.engine.exchange.exchange import Exchange
 from paceline.engine.exchange.meeting import Round
 from paceline.engine.process.context import Context
@@ -50,4 +51,6 @@ class Parts:
         self.saving = Saving(context, self.exchanges, keeper, position=position, own_state=own_state)
         self.ending = Ending(context, self.exchanges, self.progress, self.saving)
         self.settling = Settling(context, self.exchanges, self.stores, self.leases)
+        self.stored_variables = StoredVariables(context, self.catching_up, self.progress, self.settling, self.leases)
+        self.saving.file_of_variables = self.stored_variables.for_checkpoint
         self.periods = Periods(context, self.exchanges, self.progress, self.ending, after_meeting)

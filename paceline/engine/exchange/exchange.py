@@ -327,6 +327,11 @@ class Exchange(ScriptOptimizer):
         self._pulled = None
         self._pull()
 
+    def discard_changes(self) -> None:
+        """Overwrites what a restarted script has loaded or changed with the run's values."""
+        self.loads.forget()
+        self.pull_again()
+
     def show_shared_state(self) -> None:
         """Clears the state in the user's optimizer. ``optimizer.state_dict()`` fills it again from shared memory."""
         if self.inner is None:
@@ -365,12 +370,15 @@ class Exchange(ScriptOptimizer):
         if self.inner is None and self._stepped_to == self.meeting.version:
             self.replica.write_edits(self._slot.edits_at_end, self._stepped_to)
 
-    def join(self) -> None:
-        """Lets a new worker take part from the next step, with the newest parameters."""
-        self.loads.forget()
+    def join(self, *, keeps_changes: bool = False) -> None:
+        """Lets a new worker take part from the next step, with the newest parameters. ``keeps_changes``: what the
+        script has changed in them stays, if the run has taken no step since they were copied."""
+        if not keeps_changes:
+            self.loads.forget()
+            self._pulled = None
         self.replica.wait_for_device()
         self.meeting.join()
-        self.pull_again()
+        self._pull()
 
     def await_slower(self) -> None:
         """At ``--pace bounded``, blocks while this worker is too many steps ahead of the slowest worker."""

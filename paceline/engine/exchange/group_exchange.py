@@ -121,7 +121,7 @@ class GroupExchange(Exchange):
     def refresh(self, others: Iterable[int] = ()) -> None:
         self.rounds.refresh()
 
-    def join(self) -> None:
+    def join(self, *, keeps_changes: bool = False) -> None:
         self.loads.forget()
         self.rounds.join()
 
@@ -130,6 +130,10 @@ class GroupExchange(Exchange):
 
     def pull_again(self) -> None:
         """Does nothing: with process groups, a worker copies the newest parameters when it joins the run."""
+
+    def discard_changes(self) -> None:
+        self.loads.forget()
+        self.rounds.reload()
 
     def show_shared_state(self) -> None:
         """Records that the user's optimizer already has the state from the last loaded checkpoint."""

@@ -331,6 +331,12 @@ class GroupRounds(Rounds):
         if self.version < self.number:
             self._fetch()
 
+    def reload(self) -> None:
+        """Copies this worker's version of the parameters and the optimizer state again, if shared memory has it."""
+        with self._lock:
+            if self._memory.versions[1] == self.version + 1:
+                self._device.load_stored()
+
     def _fetch(self) -> None:
         """Copies the newest parameters from another worker. Raises HostError if no process has them any more."""
         board, memory = self._board, self._memory

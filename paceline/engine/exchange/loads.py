@@ -79,6 +79,17 @@ class Loads:
         if state:
             self._exchange.show_shared_state()
 
+    def repeat(self, *, state: bool) -> None:
+        """Counts a load that a restarted script only repeats, and shares nothing: the run's values are newer."""
+        if self._is_shared(state=state) and (state or not self.with_step):
+            self.count += 1
+        if state and self._is_shared(state=state):
+            self._exchange.show_shared_state()
+
+    def catch_up(self) -> None:
+        """Counts the loads that the run has shared, but a restarted script has left out."""
+        self.count = max(self.count, self._exchange.memory.loads[0])
+
     def forget(self) -> None:
         """Discards loaded parameters that are not shared yet: this worker now copies the run's parameters."""
         self._waiting = 0

@@ -36,6 +36,7 @@ from paceline.engine.process.script_signals import Termination, keep_handlers
 from paceline.engine.process.setup import Setup
 from paceline.engine.process.snapshot_reads import read_from
 from paceline.engine.process.user_traceback import user_traceback
+from paceline.engine.variables.script_files import follow_from_first_line
 from paceline.engine.worker.local_seat import LocalSeat
 from paceline.engine.worker.script_errors import explained
 from paceline.engine.worker.worker import Worker
@@ -120,6 +121,7 @@ def _work(forked: ForkArguments) -> None:
     _hear_exit(context)
     take_own(context.rank * context.job.stages, known.script, known.args)
     share_files(context)
+    follow_from_first_line(context)
     keep_handlers()
     keep_loaders()
     try:

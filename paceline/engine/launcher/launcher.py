@@ -197,6 +197,8 @@ class Launcher:
                 self._processes.send(("worker", newcomer), message, descriptors)
                 for fd in descriptors:
                     os.close(fd)
+            case messages.Alarm(text=text, kind=messages.ONCE):
+                self._reports.alarm_once(text)
             case messages.Alarm(text=text, kind=kind):
                 self._reports.note(kind, text)
             case messages.ZygoteReady(versions=versions):

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
+from pathlib import Path
 from typing import Any
 
 from paceline.config import Job
+from paceline.engine.checkpoint.checkpoints import Loaded
 from paceline.engine.epochs.position import dealt_alike, done_before, key_of
+from paceline.engine.variables import variable_files
 from paceline.memory.board import Board
 
 
@@ -48,3 +52,17 @@ def fill_board(state: dict[str, Any], board: Board, job: Job) -> None:
     board.accounts.restore(state["accounts"])
     board.accounts.steps = float(state["step"] * job.workers)
     board.journal.commit()
+
+
+def rewind_variables(directory: Path, checkpoint: Loaded | None) -> None:
+    """Makes the snapshots of the scripts' variables in the run's directory those of the checkpoint. Raises OSError."""
+    if checkpoint is None:
+        shutil.rmtree(directory / variable_files.FOLDER, ignore_errors=True)
+        return
+    saved = {
+        int(rank): memoryview(tensor.data)
+        for stem, group in checkpoint.tensors.items()
+        if (rank := stem.removeprefix(variable_files.STEM)) != stem and rank.isdecimal()
+        for tensor in group.values()
+    }
+    variable_files.rewind(directory, checkpoint.documents["state"], saved)

@@ -37,6 +37,7 @@ from paceline.engine.process import allocator
 from paceline.engine.process.file_snapshot import FileSnapshot, take_snapshot
 from paceline.engine.process.program import GROUP, PARTIES, ROWS, SERVERS, LaunchedFunction, Script
 from paceline.engine.process.setup import Role, Setup, encode_job
+from paceline.engine.variables import variable_files
 from paceline.memory import segment
 from paceline.memory.board import Board
 from paceline.memory.channel import Channel
@@ -93,6 +94,7 @@ def run_local(
             opened.callback(shutil.rmtree, directory / ROWS, ignore_errors=True)
             for address in directory.glob(f"{GROUP}*"):  # else process groups would read addresses of dead workers
                 address.unlink()
+            resume_from.rewind_variables(directory, resume)
             (directory / "logs").mkdir(exist_ok=True)
             # If this run is killed, the old summary would make it look finished.
             (directory / "summary.json").unlink(missing_ok=True)
@@ -139,6 +141,7 @@ def run_local(
             f"no worker has written the trained weights to {job.leave}",
             why="the last worker was killed before it wrote the weights, or run.wrap was called without a model",
         )
+    shutil.rmtree(directory / variable_files.FOLDER, ignore_errors=True)
     if not job.keeps_checkpoints:
         Checkpoints(directory).clear_unless_needed()
     assert reports.summary is not None

@@ -59,6 +59,7 @@ class UserReports(Recorder):
         self._log: IO[bytes] | None = None
         self._norms: deque[Mapping[str, float | None]] = deque(maxlen=_MOST_NORMS)  # recent gradient norms, by layer
         self._has_warned_of_disk = False
+        self._alarms = set[str]()
         self._dangers = set[str]()  # kinds of problems with gradients that the user has been warned of
         self._decoder = getincrementaldecoder("utf-8")("replace")
         self.add_process("front", os.getpid())
@@ -75,6 +76,11 @@ class UserReports(Recorder):
 
     def alarm(self, text: str, role: str = "", rank: int | None = None) -> None:
         self.note("alarm", text, role, rank)
+
+    def alarm_once(self, text: str) -> None:
+        if text not in self._alarms:
+            self._alarms.add(text)
+            self.alarm(text)
 
     def add_process(self, role: str, pid: int, rank: int = 0) -> None:
         self.info.processes.append(events.Process(role, rank, pid, platform.node()))

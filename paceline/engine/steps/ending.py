@@ -71,6 +71,10 @@ class Ending:
     def is_interrupted(self) -> bool:
         return self._ended == _INTERRUPTED
 
+    @property
+    def has_raised_interrupt(self) -> bool:
+        return self.is_interrupted and not self._owes_interrupt
+
     def may_follow(self, index: int) -> bool:
         """True if optimizer ``index`` may still step although training has just ended.
 

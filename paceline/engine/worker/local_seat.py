@@ -219,7 +219,9 @@ class LocalSeat(SeatSteps):
             raise Leave
         self.passes.tell_left()
         self.passes.meet_left()
-        if self.catching_up.is_through:  # the replay of finished epochs is over, so join the run before this call
+        resumed = self.catching_up.resumed
+        has_more_to_wrap = resumed is not None and 0 < len(self.exchanges) < len(resumed.state["exchanges"])
+        if self.catching_up.is_through and not has_more_to_wrap:  # the replay is over: joins the run before this call
             self._membership.join(self.passes.count)
             self.catching_up.restore_once()
         if not self.passes.count:
@@ -249,6 +251,9 @@ class LocalSeat(SeatSteps):
             first = not state and exchange is self.exchanges[0]
             self.passes.loads(mark_of(exchange.replica.loaded) if first else 0, state=state)
             exchange.loads.keep_newest(state=state)
+            return
+        if self.catching_up.is_repeating_changes:
+            exchange.loads.repeat(state=state)
             return
         if self.catching_up.last is not None and exchange.loads.may_be_first(state=state):
             self.counts()  # called for its effect: joins the run, and waits for workers still in the epoch

@@ -19,6 +19,7 @@ from paceline.data.part import Part
 from paceline.engine.advice.left_out import LeftOut
 from paceline.engine.checkpoint.keeping import Keeper
 from paceline.engine.epochs.script_loops import Decided
+from paceline.engine.epochs.stored_variables import VariableCalls
 from paceline.engine.exchange.script_optimizer import ScriptOptimizer
 from paceline.engine.steps.ending import FinalFile
 from paceline.engine.worker.row_seat import RowCalls
@@ -70,6 +71,9 @@ class Seat(Protocol):
     @property
     def part(self) -> Part:
         """Describes which shard of the data this worker reads."""
+
+    @property
+    def variable_calls(self) -> VariableCalls: ...
 
     @property
     def rows(self) -> RowCalls: ...

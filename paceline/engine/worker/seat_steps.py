@@ -51,6 +51,7 @@ class SeatSteps(Parts):
         self._membership = Membership(self, self._parking)
         self.passes = Passes(self, self._parking, self._membership)
         self.loop_calls = self.decided = self.passes
+        self.variable_calls = self.stored_variables
         self.sizes = self.passes.balance
         self.part = replace(Part.of_worker(context.job, context.rank, context.trained), sizes=self.sizes)
         self._board.on_alarm = self._membership.hear

@@ -121,7 +121,11 @@ class Worker:
         worker's gradient was applied. ``void``: True to take part without a gradient."""
         self.loops.stepping()
         self.zeroing.forget_zeroing(index)
-        if not self.seat.may_step(index) or (self._turns is not None and self.loops.has_dummy):
+        if (
+            self.loops.is_step_void(index, takes_it=True)
+            or not self.seat.may_step(index)
+            or (self._turns is not None and self.loops.has_dummy)
+        ):
             return False
         # This step trains on a real batch, so forget any dummy batch that another loader has yielded.
         self.loops.has_ghost = False
@@ -149,6 +153,8 @@ class Worker:
     def norm(self, exchange: Any, chosen: bytes, order: float) -> float:
         """Returns the norm of the averaged gradient. ``chosen`` has a byte per parameter: 1 to include it."""
         self.loops.ahead.use()
+        if self.loops.is_step_void(self.exchanges.index(exchange)):
+            return 1.0
         if self._turns is not None:
             return self._turns.norm(chosen, order)
         index = self.exchanges.index(exchange)
@@ -168,7 +174,9 @@ class Worker:
         """All-reduces the values of a ``run.sum`` or ``run.mean``. Every worker must call it at the same line."""
         self.loops.ahead.reach(summand.place)
         self._late_reads.forget()
-        if self._turns is not None and not self._turns.may_meet():
+        if self.loops.variables is not None:
+            self.loops.variables.before_evaluation()
+        if self.loops.is_muted or (self._turns is not None and not self._turns.may_meet()):
             return summand.own
         return self.seat.add_up(summand)
 

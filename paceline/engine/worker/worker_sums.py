@@ -64,6 +64,7 @@ class Sums:
         # Hash of a calling line -> (epoch, step count) at its last ``run.sum`` call.
         self._passes: dict[int, tuple[int, int]] = {}
         self._goes_on = False  # True if the current ``run.sum`` line has already been called in this epoch
+        self._has_told_of_own = False
         self._is_unwritten = False  # True once the user was warned that results cannot be saved
 
     def meet(self, summand: Summand) -> Numbers:
@@ -79,7 +80,7 @@ class Sums:
             if (told := self._told(summand)) is not None:
                 return told
             call = self._call(summand)  # computed again, since this worker may have joined the run by now
-        if seat.has_joined and not seat.counts():
+        if seat.has_joined and (not seat.counts() or self._has_only_dummies()):
             own = own.zeros  # a dummy batch adds nothing
         memory.come(self._rank, call, summand.text, own)
         self._close_if_complete(call)
@@ -90,6 +91,11 @@ class Sums:
                 self._board.wake_all()
         self._comes_later = self._comes_later and call.trains
         return memory.answer(self._rank)
+
+    def _has_only_dummies(self) -> bool:
+        """True if this worker is new to the run, and all that its script has added up comes from dummy batches."""
+        seat = self._seat
+        return seat.catching_up.had_ghost and not seat.progress.batches and seat.stored_variables.is_new
 
     def _call(self, summand: Summand) -> SumCall:
         passes, board = self._seat.passes, self._board
@@ -212,7 +218,15 @@ class Sums:
         with self._lock:
             self._see_newcomers(call.epoch)
         since = memory.since(rank, board.deaths[rank])
-        return summand.own if since is None or since > call.epoch else None
+        if since is not None and since <= call.epoch:
+            return None
+        if not self._has_told_of_own and seat.num_workers > 1:
+            self._has_told_of_own = True
+            seat.tell(
+                f"note: until the next epoch, {summand.text} gives the restarted worker {rank} only its own values",
+                "note",
+            )
+        return summand.own
 
     def _await_more(self, end: int) -> bool:
         """Waits until other workers append a sum to the results file, past byte ``end``. False if all have left."""

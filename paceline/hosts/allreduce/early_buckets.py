@@ -80,6 +80,7 @@ class EarlyBuckets:
         # most buckets changed after they were sent.
         self._paused = self._wrong = 0
         self.was_finite = True  # False if the last step's gradients had NaN or infinity
+        self.is_muted: Callable[[], bool] = lambda: False  # True while the gradients of backward are for no step
         self._hooks: list[RemovableHandle] = []
         size_bytes = sum((b.stop - b.start) * vector_dtype(b.vector).itemsize for b in all_buckets)
         for param in self._of if size_bytes >= LEAST_BYTES else ():
@@ -98,6 +99,8 @@ class EarlyBuckets:
         self._left = [len(bucket.params) for bucket in self._buckets]
 
     def _accumulated(self, param: int) -> None:
+        if self.is_muted():
+            return
         self._passes[param] += 1
         place = self._of[param]
         if self._passes[param] != self._expected_passes or self._paused or place in self._announced:

@@ -11,6 +11,7 @@ workers.
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -32,6 +33,7 @@ from paceline.engine.launcher.run_files import replace_file
 from paceline.engine.launcher.scale_requests import ScaleSocket
 from paceline.engine.process.kernel_attributes import name_process
 from paceline.engine.process.setup import decode_job
+from paceline.engine.variables import variable_files
 from paceline.errors import HostError, PacelineError, warning
 from paceline.events import Summary, read_records
 from paceline.hosts.starters.coordinator_address import address_towards, start_process
@@ -191,8 +193,10 @@ class Hand:
         # an unfinished run keeps its saved settings, so that ``paceline attach`` can rejoin it
         if self._rules.beat.has_ended or self._rules.stops:
             self._order.forget()
-        if self._has_finished and not decode_job(self._order.job).keeps_checkpoints:
-            Checkpoints(self._directory).clear_unless_needed()
+        if self._has_finished:
+            shutil.rmtree(self._directory / variable_files.FOLDER, ignore_errors=True)
+            if not decode_job(self._order.job).keeps_checkpoints:
+                Checkpoints(self._directory).clear_unless_needed()
 
     @property
     def _has_finished(self) -> bool:

@@ -1,7 +1,8 @@
 """Copies a run's directory from the coordinator's machine to the others.
 
 Every machine gets settings, metrics, events and logs once a second, for ``paceline attach`` and ``paceline runs``. The
-standby also gets the newest checkpoint, which replaces its older one only when every byte is checked.
+standby also gets the newest checkpoint, which replaces its older one only when every byte is checked, and the
+scripts' variables (``variable_copies.py``).
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from paceline.engine.checkpoint.checkpoints import Checkpoints, step_of
 from paceline.engine.epochs import past_passes, past_sums
 from paceline.engine.launcher.run_files import replace_file
 from paceline.errors import PacelineError
+from paceline.hosts.starters.variable_copies import VariablesPiece, VariablesRanks, VariablesReceiver, VariablesSender
 from paceline.network.link import Link
 from paceline.network.link_ends import Event, LinkEnded, Received
 from paceline.protocol.hosts.link_session import InvalidMessage
@@ -29,7 +31,8 @@ from paceline.protocol.messages import Number
 
 PIECE_BYTES = 1 << 20
 _EVERY_S = 1.0
-_SHARE = 0.05  # the fraction of the time that may be spent on sending checkpoints
+# The fractions of the time that sending may take. Each has its own, so that a large checkpoint delays no variables.
+_CHECKPOINTS_SHARE, _VARIABLES_SHARE = 0.04, 0.01
 _REWRITTEN = ("config.toml", "run.json", "summary.json")
 _GROWING = re.compile(r"metrics\.jsonl|events\.jsonl|logs/(?:worker|server)-\d{1,4}\.log")
 _OF_CHECKPOINT = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}")
@@ -67,14 +70,30 @@ class Trouble(msgspec.Struct, frozen=True, tag=13):
     why: Annotated[str, msgspec.Meta(max_length=2000)]
 
 
-CopyMessage = CopiedBytes | Coming | Complete | Trouble
+CopyMessage = CopiedBytes | Coming | Complete | Trouble | VariablesPiece | VariablesRanks
+
+
+class _TimeShare:
+    """Spaces out transfers, so that they take the fraction ``share`` of the time."""
+
+    def __init__(self, share: float) -> None:
+        self._share, self._due_s, self._took_s = share, 0.0, 0.0
+
+    @property
+    def is_due(self) -> bool:
+        return time.monotonic() >= self._due_s
+
+    def note_transfer(self, began_s: float) -> None:
+        # Uses the faster of the last two transfers, so that one network outage does not cause a long pause.
+        before_s, self._took_s = self._took_s, time.monotonic() - began_s
+        self._due_s = began_s + min(before_s, self._took_s) / self._share
 
 
 class CopySender(threading.Thread):
     """Sends the files of ``directory`` to another machine, until the link ends or ``finish`` is called.
 
     ``is_shared``: that machine shares the folder, and needs no files. ``is_standby()``: True if it also needs
-    checkpoints. ``samples_at(step)``: the number of samples trained on up to that step.
+    checkpoints and variables. ``samples_at(step)``: the number of samples trained on up to that step.
     """
 
     def __init__(
@@ -92,8 +111,8 @@ class CopySender(threading.Thread):
         # by file name: the content last sent; for append-only files, the number of bytes sent
         self._rewritten, self._offsets = dict[str, bytes](), dict[str, int]()
         self._checkpoint: str | None = None  # name of the checkpoint that was sent last; "" if the run had none
-        self._due_s = 0.0  # time from which the next checkpoint may be sent
-        self._took_s = 0.0  # seconds that sending the last checkpoint took
+        self._variables = VariablesSender(directory)
+        self._checkpoints_share, self._variables_share = _TimeShare(_CHECKPOINTS_SHARE), _TimeShare(_VARIABLES_SHARE)
         self._is_last = threading.Event()
         # True if another machine will continue the run: sends the last checkpoint, and no summary
         self.hands_over = False
@@ -106,7 +125,9 @@ class CopySender(threading.Thread):
         with suppress(LinkEnded):
             while self.link.ended is None and not self._is_last.is_set():
                 self._send_files()
-                if self._is_standby() and time.monotonic() >= self._due_s:
+                if self._is_standby() and self._variables_share.is_due:
+                    self._send_variables()
+                if self._is_standby() and self._checkpoints_share.is_due:
                     # the checkpoint may have been deleted for a newer one meanwhile
                     with suppress(OSError, PacelineError):
                         self._send_checkpoint()
@@ -115,6 +136,7 @@ class CopySender(threading.Thread):
             if self.hands_over and self._is_standby():
                 with suppress(OSError, PacelineError):
                     self._send_checkpoint()
+                self._send_variables()  # the checkpoint lacks those of lost workers
             self.link.close()
 
     def _send_files(self) -> None:
@@ -145,6 +167,17 @@ class CopySender(threading.Thread):
             data = os.pread(file.fileno(), min(PIECE_BYTES, stop - offset), offset)
             self.link.send(CopiedBytes(name, offset, data, is_of_checkpoint))
 
+    def _send_variables(self) -> None:
+        if self._is_shared:
+            return
+        began_s, has_sent = time.monotonic(), False
+        for message in self._variables.changes():
+            self.link.send(message)
+            has_sent = True
+        if has_sent:
+            self.link.flush()
+            self._variables_share.note_transfer(began_s)
+
     def _send_checkpoint(self) -> None:
         newest = next(reversed(Checkpoints(self._directory).paths()), None)
         name, step = ("", 0) if newest is None else (newest.name, step_of(newest))
@@ -163,10 +196,7 @@ class CopySender(threading.Thread):
                     self._send(one, file, None, sizes[one], is_of_checkpoint=True)
             self.link.send(Complete(step, self._samples_at(step)))
             self.link.flush()
-            # The pause until the next copy is proportional to the transfer time. Use the faster of the last two
-            # transfers, so that one network outage does not cause a long pause.
-            before_s, self._took_s = self._took_s, time.monotonic() - began_s
-            self._due_s = began_s + min(before_s, self._took_s) / _SHARE
+            self._checkpoints_share.note_transfer(began_s)
         self._checkpoint = name
 
 
@@ -220,6 +250,7 @@ class CopyReceiver:
         self._left_bytes = 0  # bytes of the announced checkpoint that have not arrived yet
         self._is_dropped = False  # True if the arriving checkpoint cannot be written, and is discarded
         self._has_begun = self._has_complained = False
+        self._variables = VariablesReceiver(directory)
 
     def __call__(self, event: Event) -> None:
         if not isinstance(event, Received):
@@ -242,6 +273,8 @@ class CopyReceiver:
                 self._take_of_checkpoint(message)
             case CopiedBytes():
                 self._take_of_run(message)
+            case VariablesPiece() | VariablesRanks():
+                self._variables.take(message)
             case Coming(size_bytes=size_bytes):
                 self._left_bytes, self._is_dropped = size_bytes, True
                 shutil.rmtree(self._incoming, ignore_errors=True)

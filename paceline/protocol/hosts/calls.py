@@ -116,6 +116,10 @@ class ProxyNotes(Protocol):
     def has_sent(self, exchange: Number, size_bytes: Number) -> None:
         """The worker has sent this many bytes of gradients to workers on other hosts since the last such call."""
 
+    def forbid_replay(self) -> None: ...
+
+    def mute(self, is_muted: bool) -> None: ...
+
 
 class ProxyCalls(ProxyNotes, Protocol):
     """Calls that a remote worker makes to its proxy, the process that acts for it on the coordinator's host."""
@@ -214,6 +218,19 @@ class ProxyCalls(ProxyNotes, Protocol):
     def follow_steps(self, index: Number) -> Number: ...
 
     def serve_rows(self, told: bytes) -> None: ...
+
+    # --- the script's variables: see ``VariableCalls`` (``engine/epochs/stored_variables.py``). A snapshot is sent as
+    # a tensor before the call or its answer ---
+
+    def save_variables(self, loader: Number) -> None: ...
+
+    def load_variables(self, rank: Number) -> None: ...
+
+    def current_epoch(self, loader: Number) -> Number: ...
+
+    def missed_batches(self) -> Number | None: ...
+
+    def await_peer(self, loader: Number) -> Number | None: ...
 
     # --- epochs: ``loader`` is the index of the loader ---
 

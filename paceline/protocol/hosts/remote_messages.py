@@ -157,6 +157,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
     # for each of the optimizer's ``param_groups``: the values that the last step has set there
     numbers: list[dict[str, float]] = []
     recent: dict[int, RecentSteps] = {}  # optimizer with embeddings -> its steps since the last answer
+    discards: int = 0  # rises when a restarted script's changes to its parameters must be overwritten
 
 
 class Answer(RemoteMessage, frozen=True, tag=3):

@@ -1,0 +1,105 @@
+"""Encodes the state that a replacement otherwise copies from another worker, for a run that has only one worker.
+
+That is the models' buffers, what the script has passed to ``run.keep``, and schedulers such as ``ReduceLROnPlateau``.
+Numbers in ``run.keep`` and schedulers that only count steps have a newer record (``epochs/own_record.py``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+import torch
+from torch.optim.lr_scheduler import LRScheduler
+
+from paceline.engine.checkpoint import schedulers
+from paceline.engine.checkpoint.keeping import Keeper, KeptOptimizer
+from paceline.engine.exchange.average_buffers import ModelBuffers
+from paceline.errors import ConfigError
+from paceline.params.packing import Tensors, pack, tensor_of, unpack
+
+_Part = tuple[str, Any, Callable[[Any], object]]  # a name for messages, the state, and the function that loads it
+_Encoded = tuple[Any, dict[str, tuple[str, list[int], bytes]]]  # a document, and (dtype, shape, bytes) of its tensors
+_BUFFERS, _SETTINGS = "the model's buffers", "the optimizer's settings"
+
+
+class KeptState:
+    """A state maps the key of each part to its encoding. Parts beyond ``limit_bytes`` are left out."""
+
+    def __init__(self, keeper: Keeper, exchanges: Sequence[KeptOptimizer], limit_bytes: int) -> None:
+        self._keeper, self._exchanges, self._limit_bytes = keeper, exchanges, limit_bytes
+
+    def take(self) -> dict[str, bytes]:
+        state, left_bytes = {}, self._limit_bytes
+        for key, (_, value, _) in self._parts().items():
+            tensors: Tensors = {}
+            with suppress(ConfigError):
+                document = pack(value, tensors, "")
+                size_bytes = sum(one.nbytes for one in tensors.values() if not one.is_sparse)
+                if size_bytes <= left_bytes and not any(one.is_sparse for one in tensors.values()):
+                    state[key], left_bytes = _encode(document, tensors), left_bytes - size_bytes
+        return state
+
+    def load(self, state: Mapping[str, bytes], *, with_settings: bool) -> list[str]:
+        """Returns the names of the parts that ``state`` lacks. ``with_settings``: also loads the learning rates."""
+        parts = {key: part for key, part in self._parts().items() if with_settings or part[0] != _SETTINGS}
+        for key, (_, _, load) in parts.items():
+            if key in state:
+                load(_decode(state[key]))
+        return [name for key, (name, _, _) in parts.items() if key not in state]
+
+    def names(self) -> list[str]:
+        return [name for name, _, _ in self._parts().values()]
+
+    def differing(self, old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[str]:
+        parts = self._parts().items()
+        return [name for key, (name, _, _) in parts if name != _SETTINGS and old.get(key) != new.get(key)]
+
+    def _parts(self) -> dict[str, _Part]:
+        keeper, found = self._keeper, self._keeper.find_schedulers(self._exchanges)
+        parts: list[_Part] = [
+            (_BUFFERS, [buffer for _, buffer in model], partial(_load_buffers, model))
+            for model in keeper.buffers
+            if model
+        ]
+        for name, value in keeper.values.state().items():
+            if not (value is None or type(value) in (bool, int, float)):
+                parts.append((name, {name: value}, keeper.values.load))
+        with_history = keeper.with_history(self._exchanges)
+        parts += [(f"the {type(one).__name__}", _state_of(one), one.load_state_dict) for one in with_history]
+        if found and not schedulers.outer(found):
+            parts += [(_SETTINGS, one.settings, one.load_settings) for one in self._exchanges]
+        names = [name for name, _, _ in parts]
+        return {f"{part[0]} {names[place:].count(part[0])}": part for place, part in enumerate(parts)}
+
+
+def _state_of(item: Any) -> Any:
+    state = item.state_dict()
+    if isinstance(item, LRScheduler):  # ``schedulers.held`` replaces its ``step`` by an attribute
+        return {name: value for name, value in state.items() if name != "step"}
+    return state
+
+
+def _load_buffers(model: ModelBuffers, values: Sequence[torch.Tensor]) -> None:
+    for place, value in enumerate(values[: len(model)]):
+        model.set(place, value)
+
+
+def _encode(document: Any, tensors: Tensors) -> bytes:
+    encoded = {
+        key: (str(one.dtype), list(one.shape), one.cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+        for key, one in tensors.items()
+    }
+    return msgspec.msgpack.encode((document, encoded))
+
+
+def _decode(data: bytes) -> Any:
+    document, encoded = msgspec.msgpack.decode(data, type=_Encoded)
+    tensors = {
+        key: tensor_of(values).view(getattr(torch, dtype.removeprefix("torch."))).view(shape)
+        for key, (dtype, shape, values) in encoded.items()
+    }
+    return unpack(document, tensors)

@@ -1,0 +1,81 @@
+"""A script that is stopped or killed has the results of the script that was not, or a warning names what differs."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.processes.habit_scripts import DATA, HABITS, SHARDS, WEIGHTS, Case, named_in, result_in
+from tests.support.processes.runner import Ended, Runner
+
+SEEDS = range(int(os.environ.get("HABIT_SCRIPTS", 3)))
+# Options -> what a habit may depend on, and still have one right result (after a resume, after a kill).
+PACES = {
+    "--workers 1": (WEIGHTS, WEIGHTS),
+    "--workers 2": (WEIGHTS, SHARDS),
+    "--workers 2 --pace local:2": (WEIGHTS, SHARDS),
+    "--workers 2 --pace async": (DATA, DATA),
+    "--workers 2 --pace bounded:1": (DATA, DATA),
+    "--workers 2 --pace quorum:2": (DATA, DATA),
+    "--workers 2 --batches-per-step 2": (DATA, DATA),
+}
+
+
+def cases() -> list[Any]:
+    """Every CI run has one script at ``sync``; the others take turns."""
+    return [
+        pytest.param(options, 100 * index + seed, marks=pytest.mark.long if seed or index != 1 else pytest.mark.slow)
+        for index, options in enumerate(PACES)
+        for seed in SEEDS
+    ]
+
+
+def warnings_of(ended: Ended) -> str:
+    return "\n".join(event["text"] for event in ended.events if event.get("kind") == "alarm")
+
+
+def interrupted_and_not(
+    folder: Path, case: Case, options: str, fault: str
+) -> tuple[dict[str, Any], dict[str, Any], str]:
+    """Returns the result with the fault, the result without, and the warnings."""
+    results = []
+    for kind in ("", fault):
+        (here := folder / (kind or "undisturbed")).mkdir()
+        runner = Runner(here)
+        running = runner.start_run(
+            case.script, *options.split(), "--check-first-step", "off", args=case.arguments(kind)
+        )
+        runner.write("launcher", str(running.pid))
+        ended = running.end()
+        if kind == "stop" and "RESULT" not in ended.log(0):
+            ended = runner.paceline("resume", "--json")
+        assert ended.code == 0, ended.err
+        results.append(result_in(ended.log(0)))
+    if not (here / "struck").exists():
+        pytest.skip("the other worker has trained on all batches before the fault")
+    return results[1], results[0], warnings_of(ended)
+
+
+@pytest.mark.parametrize(("options", "seed"), cases())
+def test_a_resumed_script_has_the_results_of_an_uninterrupted_one(options: str, seed: int, tmp_path: Path) -> None:
+    case = Case.drawn(seed, int(options.split()[1]))
+    result, oracle, warnings = interrupted_and_not(tmp_path, case, options, "stop")
+    if PACES[options][0] == WEIGHTS:
+        assert (result, named_in(warnings)) == (oracle, set()), case
+    named = named_in(warnings)
+    assert not [name for name in case.differing(result, oracle, DATA) if not HABITS[name].names & named], case
+
+
+@pytest.mark.parametrize(("options", "seed"), cases())
+def test_what_differs_after_a_kill_is_named(options: str, seed: int, tmp_path: Path) -> None:
+    case = Case.drawn(seed + 50, int(options.split()[1]))
+    result, oracle, warnings = interrupted_and_not(tmp_path, case, options, "kill")
+    named, most = named_in(warnings), PACES[options][1]
+    assert not [name for name in case.differing(result, oracle, most) if not HABITS[name].names & named], case
+    if most > DATA:  # the replacement replays the very batches that it had trained on
+        assert not case.differing(result, oracle, SHARDS), case
+    if most == WEIGHTS:
+        assert result["weights"] == oracle["weights"], case

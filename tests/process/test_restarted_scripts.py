@@ -1,0 +1,262 @@
+"""What a restarted script does at its top holds and destroys nothing, and workers that come or go get their values."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from tests.support.processes.habit_scripts import named_in
+from tests.support.processes.resumes import resumed
+from tests.support.processes.runner import Ended, Runner
+
+TOP = """
+import os, shutil, signal, sys
+import torch
+from safetensors.torch import load_file, save_file
+from torch.utils.data import DataLoader, TensorDataset
+import paceline
+
+run = paceline.init()
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+model, optimizer, loader = run.wrap(model, optimizer, DataLoader(TensorDataset(torch.ones(24, 1)), batch_size=2))
+
+def train(x):
+    optimizer.zero_grad()
+    model(x).mean().backward()
+    optimizer.step()
+
+def die_once(rank=0):
+    if run.rank == rank and not os.path.exists("died"):
+        os.close(os.open("died", os.O_CREAT))
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+SAVING = """
+saves = run.is_main
+if saves:
+    shutil.rmtree("out", ignore_errors=True)
+    os.makedirs("out")
+    torch.save(-1, "out/first.pt")
+    with open("out/log.csv", "w") as file:
+        print("epoch,batches", file=file)
+for epoch in range(4):
+    batches = 0
+    for (x,) in loader:
+        train(x)
+        batches += 1
+        if (epoch, batches, "within") == (2, 3, sys.argv[1]):
+            die_once()
+    if saves:
+        with open("out/log.csv", "a") as file:
+            print(f"{epoch},{batches}", file=file)
+        save_file({"batches": torch.tensor(batches)}, f"out/{epoch}.safetensors")
+        if epoch == 0:
+            torch.save(batches, "out/first.pt")
+    if (epoch, "between") == (2, sys.argv[1]):
+        die_once()
+print("saved", torch.load("out/first.pt"), [int(load_file(f"out/{e}.safetensors")["batches"]) for e in range(4)])
+"""
+COUNTING = """
+SMOOTHING = 0.5
+step, scale, history = 0, 1.0, []
+for epoch in range(4):
+    seen = 0
+    for (x,) in loader:
+        train(x)
+        step, scale, seen = step + 1, scale / 2, seen + len(x)
+    history.append(run.sum(seen))
+print("counted", step, scale, history, SMOOTHING)
+"""
+
+
+def warnings_of(ended: Ended) -> str:
+    return "\n".join(event["text"] for event in ended.events if event.get("kind") == "alarm")
+
+
+@pytest.mark.slow
+def test_a_replacement_keeps_the_files_of_the_run_and_goes_on_saving(runner: Runner) -> None:
+    ended = runner.run(TOP + SAVING, "--workers", "1", args=["within"])
+    assert (ended.code, (runner.folder / "died").exists()) == (0, True), ended.err
+    assert (runner.folder / "out/log.csv").read_text().split() == ["epoch,batches", *(f"{e},12" for e in range(4))]
+    assert ended.log(0).splitlines()[-1] == "saved 12 [12, 12, 12, 12]"
+    assert not named_in(warnings_of(ended))
+    assert not (ended.directory / "variables").exists()
+
+
+@pytest.mark.long
+def test_a_log_whose_last_line_is_written_again_is_named(runner: Runner) -> None:
+    ended = runner.run(TOP + SAVING, "--workers", "1", args=["between"])
+    assert ended.code == 0, ended.err
+    assert "log.csv" in named_in(warnings_of(ended))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("megabytes", ["0", "64"])
+def test_a_log_that_is_opened_before_init_has_each_epoch_once(megabytes: str, runner: Runner) -> None:
+    script = """
+for epoch in range(4):
+    for (x,) in loader:
+        train(x)
+        if run.step == 27:
+            die_once()
+    print(epoch, file=log)
+log.close()
+"""
+    first_lines = "log = open('log.txt', 'w')\nprint('epoch', file=log)"
+    ended = runner.run(first_lines + TOP + script, "--workers", "1", "--save-variables", megabytes)
+    assert (ended.code, (runner.folder / "died").exists()) == (0, True), ended.err
+    assert (runner.folder / "log.txt").read_text().split() == ["epoch", "0", "1", "2", "3"]
+    assert not named_in(warnings_of(ended))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("megabytes", ["0", "64"])
+def test_the_files_in_a_new_output_folder_are_named(megabytes: str, runner: Runner) -> None:
+    script = """
+out = "second" if os.path.exists("died") else "first"
+os.mkdir(out)
+for epoch in range(4):
+    for (x,) in loader:
+        train(x)
+        if run.step == 27:
+            die_once()
+    if epoch == 0:
+        torch.save(model.state_dict(), f"{out}/best")
+"""
+    ended = runner.run(TOP + script, "--workers", "1", "--save-variables", megabytes)
+    assert (ended.code, named_in(warnings_of(ended))) == (0, {"second", "best"}), ended.err
+
+
+def stopped_after(runner: Runner, steps: int, *options: str) -> Ended:
+    ended = runner.run(TOP + COUNTING, "--checkpoint-every", str(steps), "--steps", str(steps), *options)
+    assert ended.code == 0, ended.err
+    return ended
+
+
+@pytest.mark.long
+def test_a_new_worker_copies_counters_but_not_the_sums_of_the_epoch(runner: Runner) -> None:
+    ended = resumed(runner, stopped_after(runner, 16, "--workers", "1"), "--workers", "2", "--steps", "99")
+    assert ended.code == 0, ended.err
+    assert [ended.log(rank).splitlines()[-1] for rank in (0, 1)] == [f"counted 32 {2.0**-32} [24, 24, 24, 24] 0.5"] * 2
+    assert "worker 1 is new, and has copied" in ended.err
+
+
+@pytest.mark.long
+def test_the_sums_of_workers_that_are_gone_are_named(runner: Runner) -> None:
+    ended = resumed(runner, stopped_after(runner, 8), "--workers", "1", "--steps", "99")
+    assert (ended.code, named_in(warnings_of(ended))) == (0, {"seen"}), ended.err
+
+
+@pytest.mark.long
+def test_edited_values_count_and_the_others_are_restored(runner: Runner) -> None:
+    first = stopped_after(runner, 16, "--workers", "1")
+    runner.write("train.py", TOP + COUNTING.replace("= 0.5", "= 0.9").replace("0, 1.0, []", "0, 2.0**34, []"))
+    ended = resumed(runner, first, "--steps", "99")
+    assert (ended.code, named_in(warnings_of(ended))) == (0, {"scale"}), ended.err
+    assert ended.log(0).splitlines()[-1] == "counted 48 4.0 [24, 24, 24, 24] 0.9"  # halved in the last 32 steps
+
+
+@pytest.mark.long
+def test_the_successor_of_worker_0_gets_what_only_that_had(runner: Runner) -> None:
+    script = """
+history = []
+for epoch in range(4):
+    for (x,) in loader:
+        train(x)
+        if epoch == 2:
+            die_once()
+    if run.is_main:
+        history.append(epoch)
+print(history)
+"""
+    ended = runner.run(TOP + script, "--restarts", "0", "--min-workers", "1")
+    assert (ended.code, ended.log(1).splitlines()[-1]) == (0, "[0, 1, 2, 3]"), ended.err
+
+
+@pytest.mark.long
+def test_a_loop_over_steps_ends_at_its_number(runner: Runner) -> None:
+    script = """
+batches = iter(loader)
+for step in range(40):
+    try:
+        (x,) = next(batches)
+    except StopIteration:
+        batches = iter(loader)
+        (x,) = next(batches)
+    train(x)
+    if step == 29:
+        die_once()
+"""
+    ended = runner.run(TOP + script, "--workers", "1")
+    assert (ended.code, ended.summary["steps"], (runner.folder / "died").exists()) == (0, 40, True), ended.err
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("batches", ["enumerate(loader)", "enumerate(itertools.islice(loader, 6))"])
+def test_ctrl_c_in_the_step_that_ends_a_shortened_epoch_changes_nothing(batches: str, runner: Runner) -> None:
+    script = f"""
+import itertools
+history = []
+for epoch in range(4):
+    total = 0
+    for i, (x,) in {batches}:
+        if (epoch, i) == (1, 5) and not os.path.exists("stopped"):
+            os.close(os.open("stopped", os.O_CREAT))
+            print("stop me", flush=True)
+            while not paceline.engine.process.context.current.board.interrupt:
+                os.sched_yield()
+        train(x)
+        total += i
+        if i == 5:
+            break
+    history.append(total)
+print(history)
+"""
+    running = runner.start_run(TOP + script, "--workers", "1")
+    running.until("stop me")
+    running.signal(signal.SIGINT)
+    ended = resumed(runner, running.end())
+    assert (ended.code, ended.summary["steps"], warnings_of(ended).count("warning")) == (0, 24, 0), ended.err
+    assert ended.log(0).splitlines()[-1] == "[15, 15, 15, 15]"
+
+
+@pytest.mark.long
+def test_a_checkpoint_in_a_step_with_an_evaluation_has_its_result(runner: Runner) -> None:
+    script = """
+tests, step, scores = run.wrap(DataLoader(TensorDataset(torch.ones(8, 1)), batch_size=2)), 0, []
+for epoch in range(2):
+    for (x,) in loader:
+        train(x)
+        if (step := step + 1) % 5 == 0:
+            with torch.no_grad():
+                scores.append((step, sum(len(x) for (x,) in tests)))
+print(scores)
+"""
+    first = runner.run(TOP + script, "--workers", "1", "--checkpoint-every", "15", "--steps", "17")
+    ended = resumed(runner, first, "--steps", "99")
+    assert (ended.code, named_in(warnings_of(ended))) == (0, set()), ended.err
+    assert ended.log(0).splitlines()[-1] == "[(5, 8), (10, 8), (15, 8), (20, 8)]"
+
+
+@pytest.mark.long
+def test_a_script_that_prefetches_does_not_train_on_a_dummy_batch(runner: Runner) -> None:
+    script = """
+def prefetched(loader):
+    batches = iter(loader)
+    held = next(batches)
+    for batch in batches:
+        yield held
+        held = batch
+    yield held
+
+seen = 0
+for epoch in range(3):
+    for (x,) in prefetched(loader):
+        train(x)
+        seen += len(x)
+print(seen)
+"""
+    first = runner.run(TOP + script, "--workers", "1", "--checkpoint-every", "16", "--steps", "16")
+    ended = resumed(runner, first, "--steps", "99")
+    assert (ended.code, ended.summary["steps"], "seen" in named_in(warnings_of(ended))) == (0, 36, True), ended.err
