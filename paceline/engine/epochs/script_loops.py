@@ -157,8 +157,6 @@ class ScriptLoops:
         if self.variables is not None:
             if not self.has_trained:
                 self.variables.forget_initial()  # what the script sets before it trains, it sets again
-            if is_real and self.variables.pending is not None and not self.variables.pending.batches:
-                self.fetching()  # the run's state comes first, since the snapshot has older random generators
             rereads = not (self._is_leased[loader] or self._decided.may_drop)
             self._skips[loader] = self.variables.begin_loop(
                 loader,

@@ -30,6 +30,7 @@ from paceline.engine.variables.loop_positions import is_in_for
 from paceline.engine.variables.saved_variables import SavedVariables
 from paceline.engine.variables.shortfalls import ALL, Shortfalls, name_of, names_in
 from paceline.protocol import messages
+from paceline.protocol.loop_calls import LoopCalls
 
 
 class VariablesSeat(Protocol):
@@ -44,6 +45,9 @@ class VariablesSeat(Protocol):
 
     @property
     def variable_calls(self) -> VariableCalls: ...
+
+    @property
+    def loop_calls(self) -> LoopCalls: ...
 
     @property
     def is_first(self) -> bool: ...
@@ -199,6 +203,8 @@ class ScriptVariables:
         )
         if not (self._seat.job.batches_per_step or self._is_outdated):  # else the run's own states are the right ones
             restorer.initial_random = self._saver.initial_random
+            if loop.is_real and not saved.batches:
+                self._seat.loop_calls.fetching()  # the run's state comes first: the snapshot has older generators
         if self._seat.keeper.is_in_snapshot:
             restorer.kept_state = self._saver.kept_state
         restorer.begin()
