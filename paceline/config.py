@@ -35,6 +35,13 @@ OLD_NAMES = {"runs": "run_dir"}  # former name -> current name of a Job field; s
 OLD_OPTION = "servers_apart"  # former option, still accepted; users now write server_hosts="own"
 
 
+class _Default(int):
+    """An integer setting that the user has not given. It stays one through ``dataclasses.replace``."""
+
+
+_KEEP = _Default(2)  # checkpoints kept during a run
+
+
 def renamed(options: Mapping[str, Any]) -> dict[str, Any]:
     """Replaces old names of options, and ``server_hosts="own:2"`` by ``server_hosts=2, servers_apart=True``."""
     fields = {OLD_NAMES.get(name, name): value for name, value in options.items()}
@@ -88,7 +95,7 @@ class Job:
     - ``clip``: the largest norm of the averaged gradient in the modes sync and quorum, else of each worker's gradient
     - ``steps``: a given value trains on the same number of samples in every synchronization mode
     - ``checkpoint_every``: if None, paceline chooses the times (``engine/checkpoint/save_times.py``)
-    - ``keep``: if None, two checkpoints are kept during the run, and none after it has finished
+    - ``keep``: 2 by default. Checkpoints outlast a finished run only if ``keep`` or ``checkpoint_every`` is given
     """
 
     name: str
@@ -127,7 +134,7 @@ class Job:
     min_workers: int | None = None
     hang_timeout: float = 600.0
     checkpoint_every: int | str | None = None
-    keep: int | None = None
+    keep: int = _KEEP
     threads: int | None = None
     seed: int = 0
     steps: int | None = None
@@ -147,6 +154,8 @@ class Job:
     def __post_init__(self) -> None:
         own = vars(self)  # a frozen dataclass cannot assign to its attributes
         own["run_dir"] = Path(self.run_dir)
+        if own["keep"] is None:
+            own["keep"] = _KEEP
         if isinstance(self.pace, str):
             own["pace"] = parse_pace(self.pace)
         self._check_values()
@@ -218,6 +227,11 @@ class Job:
         if self.assign is not None:
             _among("assign", self.assign, ASSIGNMENTS)
 
+    def setting(self, name: str) -> Any:
+        """Returns a field as files and messages have it: ``keep`` is None unless the user has given it."""
+        value = getattr(self, name)
+        return None if isinstance(value, _Default) else value
+
     @property
     def slowed(self) -> dict[int, float]:
         """The workers that ``--slow`` slows down on purpose: maps each rank to its slowdown factor. Raises
@@ -279,7 +293,7 @@ class Job:
     def keeps_checkpoints(self) -> bool:
         """True if checkpoints are kept after the run finishes, because the user set ``keep`` or a checkpoint
         interval."""
-        return self.keep is not None or self.checkpoint_every not in (None, NEVER)
+        return self.setting("keep") is not None or self.checkpoint_every not in (None, NEVER)
 
     @property
     def places(self) -> int:

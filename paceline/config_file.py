@@ -28,7 +28,7 @@ def dump(job: Job, script: str | None, args: tuple[str, ...]) -> str:
     """Returns the text of config.toml, without settings that are None. ``script`` is None if the run trains a function
     (``paceline.launch``) instead of a script."""
     values: dict[str, object] = {"script": script, "args": args if script is not None else None}
-    values |= {key: getattr(job, key) for key in JOB_KEYS if key != "allow_changes"}  # holds for one resume
+    values |= {key: job.setting(key) for key in JOB_KEYS if key != "allow_changes"}  # holds for one resume
     return "".join(f"{key} = {_toml(key, value)}\n" for key, value in values.items() if value is not None)
 
 

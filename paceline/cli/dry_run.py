@@ -84,7 +84,7 @@ def _screen_with_notes(show: ShowFlags) -> Screen:
 
 def _values(job: Job) -> dict[str, Any]:
     texts = {"pace": str(job.pace), "run_dir": str(job.run_dir)}
-    return {field: getattr(job, field) for field in ("name", *OPTIONS)} | texts
+    return {field: job.setting(field) for field in ("name", *OPTIONS)} | texts
 
 
 def _with_old_names(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -109,7 +109,7 @@ def effective(job: Job, option: str) -> str:
             return str(job.min_workers or job.workers)
         case "server_hosts":
             return job.server_hosts_text
-    value = getattr(job, option)
+    value = job.setting(option)
     if value is None or (option == "port" and not value):
         return default_text(option)
     if isinstance(value, bool):

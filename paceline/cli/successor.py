@@ -43,7 +43,7 @@ def main(parent: int, line: int, worker: int) -> NoReturn:
 
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         assert address is not None
-        checkpoints = Checkpoints(order.directory, job.keep or 2)
+        checkpoints = Checkpoints(order.directory, job.keep)
         why = add_last_step(socket.socket(fileno=worker), hand_folder(order.directory, order.me), checkpoints)
         resume, where = newest_checkpoint(order.directory), FROM_THE_START
         if resume is not None:

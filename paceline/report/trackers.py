@@ -89,7 +89,7 @@ def _check(name: str) -> None:
 class _Tracker:
     def __init__(self, name: str, job: Job, argv: Sequence[str]) -> None:
         self.name, self._job, self._directory = name, job, Path()
-        values = {key: getattr(job, key) for key in JOB_KEYS} | {"command": shlex.join(argv)}
+        values = {key: job.setting(key) for key in JOB_KEYS} | {"command": shlex.join(argv)}
         self._settings = {key: value if isinstance(value, int | float) else str(value) for key, value in values.items()}
         self.warning = ""  # the next warning to show to the user; "" if there is none
         self._is_incomplete = False  # True once the user was warned that some metrics did not reach the tracker

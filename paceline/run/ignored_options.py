@@ -23,7 +23,7 @@ def warn_in_run(options: Mapping[str, Any], context: Context) -> None:
     ignored = {
         name: value
         for name, value in options.items()
-        if getattr(job, name) == getattr(default, name) and str(getattr(job, name)) != str(value)
+        if job.setting(name) == default.setting(name) and str(job.setting(name)) != str(value)
     }
     if ignored and context.rank == 0:
         what = f"the run ignores {' and '.join(ignored)} in paceline.init"

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from paceline.config import ASSIGNMENTS, DATA, ENGINES, Job
 from paceline.config_file import dump, load
+from paceline.engine.process.setup import decode_job, encode_job
 from paceline.errors import ConfigError, UsageError
 from paceline.paces import Async, Bounded, Local, Quorum, Sync
 
@@ -213,3 +214,12 @@ def test_a_file_that_the_parser_cannot_take_is_an_error_of_the_file(tmp_path: Pa
     path.write_text(f"workers = {value}")
     with pytest.raises(ConfigError, match=why):
         load(path)
+
+
+@pytest.mark.parametrize("options", [{}, {"keep": None}, {"checkpoint_every": "5m"}, {"keep": 2}])
+def test_keep_is_2_by_default_and_is_written_only_if_given(options: dict[str, Any]) -> None:
+    job = Job("x", **options)
+    for same in (job, dataclasses.replace(job, workers=3), decode_job(encode_job(job))):
+        assert same.keep == 2
+        assert same.keeps_checkpoints == any(options.values())
+        assert ("keep = 2" in dump(same, None, ())) == (options == {"keep": 2})

@@ -73,7 +73,7 @@ class Launcher:
         coordinator = Coordinator(job.workers, job.servers, restarts=restarts, min_workers=min_workers)
         coordinator.parties = tuple(job.parties)
         self._coordinator, self._answers = coordinator, ScaleAnswers(job, coordinator)
-        self._saver = Saver(Checkpoints(reports.directory, job.keep or 2), job.workers, reports.note, first_saved(job))
+        self._saver = Saver(Checkpoints(reports.directory, job.keep), job.workers, reports.note, first_saved(job))
         self._saver.documents[DOCUMENT] = setup.files.without_contents()
         self._checks, self._rows = ScriptChecks(), RowReports(self._saver, setup.resume)
         self._stops = 0  # number of handled requests to stop the run

@@ -48,7 +48,7 @@ class Setup(msgspec.Struct, frozen=True):
 
 
 def encode_job(job: Job) -> dict[str, Any]:
-    fields = {name: getattr(job, name) for name in Job.__dataclass_fields__}
+    fields = {name: job.setting(name) for name in Job.__dataclass_fields__}
     return fields | {"pace": str(job.pace), "run_dir": str(job.run_dir)}
 
 
