@@ -21,6 +21,7 @@ from paceline.embeddings.local_rows import BY_ROW, LocalRows
 from paceline.embeddings.row_state_dicts import module_state
 from paceline.embeddings.table_spec import DISTINCT_IDS, TableSpec, parse_expiry
 from paceline.embeddings.unique_ids import with_places
+from paceline.embeddings.window_weight import WindowWeight
 from paceline.errors import ConfigError
 
 
@@ -66,7 +67,7 @@ class Embedding(nn.Module):
         seed = int(torch.randint(2**62, (), device="cpu"))
         rows = LocalRows(TableSpec(embedding_dim, name, seed, float(scale), admit, *parse_expiry(expire), distinct_ids))
         self.embedding_dim, self.padding_idx = embedding_dim, padding_idx
-        self.weight = nn.Parameter(torch.empty(0, embedding_dim, dtype=dtype))
+        self.weight = WindowWeight(torch.empty(0, embedding_dim, dtype=dtype))
         if admit > 1:
             self.rare = nn.Parameter((2 * torch.rand(embedding_dim, dtype=dtype) - 1) * scale)
         self.window = window_steps.Window(self.weight, rows)
@@ -74,6 +75,42 @@ class Embedding(nn.Module):
     def forward(self, ids: Tensor) -> Tensor:
         places, rows, padding = self._look_up(ids)
         return F.embedding(places, rows, padding_idx=padding)
+
+    @classmethod
+    def from_pretrained(
+        cls, embeddings: Tensor, freeze: bool = True, *, ids: Tensor | None = None, **options: Any
+    ) -> Self:
+        """Returns a module with the rows ``embeddings`` [n, width] for ``ids`` [n], by default 0 to n - 1. As in torch,
+        it is not trained unless ``freeze`` is False. ``options``: those of the constructor. Raises ConfigError."""
+        embeddings = torch.as_tensor(embeddings)
+        table = cls(embeddings.shape[-1], **{"dtype": embeddings.dtype, **options})
+        table.load_rows(torch.arange(len(embeddings)) if ids is None else ids, embeddings)
+        return table.requires_grad_(not freeze)
+
+    def load_rows(self, ids: Tensor, vectors: Tensor) -> None:
+        """Sets the rows of ``ids`` [n] to ``vectors`` [n, width]. Other rows and the optimizer's state stay. Every
+        worker calls it, before ``run.wrap``. Raises ConfigError."""
+        if not isinstance(rows := self.window.rows, LocalRows):
+            raise ConfigError(
+                "load_rows cannot change this Embedding",
+                why="its rows are on row servers, where only steps change them, or in an exported file",
+                fix="call load_rows on a new module, before run.wrap",
+            )
+        ids, vectors = _as_int64(torch.as_tensor(ids)), torch.as_tensor(vectors)
+        if ids.dim() != 1 or vectors.shape != (len(ids), self.embedding_dim):
+            raise ConfigError(
+                f"load_rows got ids of shape {list(ids.shape)} and vectors of shape {list(vectors.shape)}",
+                why="each id needs one vector",
+                fix=f"give ids of shape [n] and vectors of shape [n, {self.embedding_dim}]",
+            )
+        distinct, counts = ids.unique(return_counts=True)
+        if len(distinct) < len(ids):
+            raise ConfigError(
+                f"load_rows got the id {int(distinct[counts.argmax()])} more than once",
+                why="an id has one row",
+                fix="keep one vector for each id",
+            )
+        rows.write(ids, vectors)
 
     def export(self, path: str | os.PathLike[str]) -> None:
         """Streams the ids, rows, occurrence counts and times of last use to a safetensors file. Raises HostError."""
@@ -93,6 +130,18 @@ class Embedding(nn.Module):
 
     def extra_repr(self) -> str:
         return f"{self.embedding_dim}, rows={len(self.window.rows):,}"
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name == "weight" and value is not self._parameters.get(name, value):
+            is_tied = isinstance(value, WindowWeight)
+            raise ConfigError(
+                "the weight of a paceline.Embedding cannot be assigned",
+                why="that parameter has only the rows of the last backward pass, not the whole table",
+                fix="to share a table, use one module in both places: model.history = model.item"
+                if is_tied
+                else "table.load_rows(ids, vectors), or paceline.Embedding.from_pretrained(vectors, ids=ids)",
+            )
+        super().__setattr__(name, value)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """Raises ConfigError, which tells the user why this module cannot be saved whole or deep-copied."""

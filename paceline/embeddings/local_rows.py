@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import warnings
 import weakref
 from collections.abc import Iterator, Mapping
@@ -49,6 +50,17 @@ class LocalRows:
 
     def read(self, ids: Tensor) -> tuple[Tensor, Tensor | None]:
         return self.store.read(ids)
+
+    def write(self, ids: Tensor, values: Tensor) -> None:
+        """Sets the values [n, width] of the unique ``ids``, and creates their rows. For expiry, they are used now."""
+        table = self.store.table
+        for start in range(0, len(ids), count := piece_rows(table.head.layout.size_bytes)):
+            some = ids[start : start + count].contiguous().numpy()
+            records = table.gather(self.store.live_places(some), 0, self.store.new_records(some))
+            words(records)[:, LAST_STEP] = table.head.steps
+            times(records)[:] = max(time.time(), table.head.time_s)
+            table.head.layout.columns(records)[VALUES].copy_(values[start : start + count].detach())
+            self.store.put(records)
 
     def parts(self) -> Iterator[tuple[bytes, Iterator[Array]]]:
         snapshot = self.store.snapshot()

@@ -23,6 +23,11 @@ def test_several_norms_in_a_step_and_reused_buffers_train_as_one_process(runner:
     assert "warning" not in ended.out + ended.err
 
 
+def test_rows_that_are_loaded_by_id_train_as_in_one_process(runner: Runner) -> None:
+    ended = runner.paceline("run", "--workers", "2", HABITS, "pretrained")
+    assert result(ended) == result(runner.python(HABITS, "pretrained"))
+
+
 def test_a_run_begins_with_the_rows_that_another_has_left(runner: Runner) -> None:
     left = runner.paceline("run", "--workers", "2", "--leave", "last.safetensors", HABITS)
     begin = "run", "--workers", "2", "--begin-with", "last.safetensors", HABITS

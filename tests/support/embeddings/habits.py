@@ -40,6 +40,8 @@ def into_buffers(samples):
 
 
 model = Ratings()
+if "pretrained" in HABITS:
+    model.films.load_rows(torch.arange(30), torch.randn(30, 4))
 model.films.requires_grad_("frozen" not in HABITS)
 trained = [one for one in model.parameters() if one.requires_grad]
 optimizer = torch.optim.SGD(trained, lr=1e3) if "diverges" in HABITS else torch.optim.Adagrad(trained, lr=0.1)
