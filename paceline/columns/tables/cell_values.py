@@ -56,7 +56,7 @@ def numbers(texts: Sequence[str], decimal: str, *, has_missing: bool) -> NDArray
     if _all("true|false", lines):
         lines = lines.lower().replace("true", "1").replace("false", "0")
     lines = _joined(lines)
-    if "_" in lines or re.search(_CODE, lines, re.MULTILINE):
+    if "_" in lines or re.search(_CODE, lines, re.MULTILINE) or differ_by_last_zeros(lines):
         return None
     if decimal != "." or "," in lines:
         marks = [mark for mark in ".," if mark in (".", decimal or mark) and _all(_NUMBERS[mark], lines)]
@@ -80,6 +80,14 @@ def numbers(texts: Sequence[str], decimal: str, *, has_missing: bool) -> NDArray
     if not has_missing:
         return whole
     return None if abs(whole).max() >= 2**53 else whole.astype(np.float64)
+
+
+def differ_by_last_zeros(lines: str) -> bool:
+    """True if two lines are the same number but for zeros at the end, as the versions 3.1 and 3.10 are."""
+    if not re.search(r"\.\d+0$", lines, re.MULTILINE):
+        return False
+    fractions = set(re.findall(r"^\d+\.\d+$", lines, re.MULTILINE))
+    return len({text.rstrip("0") for text in fractions}) < len(fractions)
 
 
 def floats(texts: Sequence[str], decimal: str) -> NDArray[np.float64]:
@@ -130,7 +138,8 @@ def dates(texts: Sequence[str], *, dayfirst: bool | None) -> NDArray[np.datetime
         is_of_now = ways[0].dt.year.between(2000, pd.Timestamp.now().year + _YEARS_AHEAD)
         if not is_of_now.all():
             text = texts[int(is_of_now.argmin())]
-            raise TwoWays(text, "the year may be in this century or the last", "write years with four digits")
+            fix = "write years with four digits; if these are codes: read_table(..., dtype={column: str})"
+            raise TwoWays(text, "the year may be in this century or the last", fix)
     moments: NDArray[np.datetime64] = ways[0].to_numpy("datetime64[us]", copy=True)
     far = (moments < _FIRST) | (moments > _LAST)
     if far.any():  # outside the years 1 to 9999 in UTC, such as 9999-12-31 23:59:59-05: drops the time zone

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
+import warnings
 from collections.abc import Collection, Sequence
 from difflib import get_close_matches
 from itertools import compress
@@ -44,6 +45,7 @@ class Table:
     ) -> None:
         self._frame, self._source, self._decimal, self._first_line = frame, source, decimal, first_line
         self._unread: dict[str, str] = frame.attrs.get("unread", {})  # skipped column's name -> its unsupported type
+        self._unclear: list[str] = frame.attrs.get("unclear", [])  # columns for which ``decimal`` may not hold
         self._kept, self._dayfirst = set(typed), dayfirst
         self._columns: dict[str, NDArray[Any]] = {}
         self.names: list[str] = [str(name) for name in frame] + list(self._unread)
@@ -162,11 +164,18 @@ class Table:
     def _values(self, name: str, texts: list[str], places: NDArray[np.int64]) -> NDArray[Any] | None:
         """Converts texts to numbers or times. Returns None if they are neither."""
         try:
-            found = numbers(texts, self._decimal, has_missing=bool((places < 0).any()))
-            return dates(texts, dayfirst=self._dayfirst) if found is None else found
+            decimal = "" if name in self._unclear else self._decimal
+            if (found := numbers(texts, decimal, has_missing=bool((places < 0).any()))) is not None:
+                return found
+            moments = dates(texts, dayfirst=self._dayfirst)
         except TwoWays as unclear:
             row = places == next(at for at, text in enumerate(texts) if text == unclear.text)
             raise self._error(name, row, "can be read in two ways", why=unclear.why, fix=unclear.fix) from None
+        if moments is not None and self._dayfirst is None and re.fullmatch(r"\d\d\.\d\d\.\d\d", texts[0]):
+            what = f"values such as {texts[0]!r} in column {name!r} of {self._source} are read as dates"
+            fix = f"If they are codes: read_table(..., dtype={{{name!r}: str}}); if dates: dayfirst=True"
+            warnings.warn(f"{what}. {fix}", stacklevel=4)
+        return moments
 
     def _advice(self, name: str, texts: list[str]) -> str:
         """Returns a suggested fix for the error message about a column whose cells cannot all be read as numbers."""

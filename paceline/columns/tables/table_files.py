@@ -3,9 +3,7 @@ header."""
 
 from __future__ import annotations
 
-import re
 import warnings
-from itertools import zip_longest
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,11 +13,6 @@ from paceline.errors import ConfigError, HostError, PacelineError, UsageError
 if TYPE_CHECKING:
     from paceline.columns.tables.loaded_table import Table
 
-# Patterns of numbers that reveal the decimal mark. _BOTH_MARKS matches 1.234,5 and 1,234.5. _ONE_MARK matches 1.5,
-# 0.123 and 1234.567, but not the ambiguous 1.234.
-_BOTH_MARKS = re.compile(r"[+-]?\d{1,3}(?:(?:,\d{3})+(?=\.)|(?:\.\d{3})+(?=,))([.,])\d*")
-_UNCLEAR = r"[+-]?[1-9]\d{0,2}[.,]\d{3}"
-_ONE_MARK = re.compile(rf"(?!{_UNCLEAR}$)[+-]?\d+([.,])\d+")
 _OPTIONS = ("encoding", "sep", "decimal", "thousands", "na_values", "dayfirst", "dtype", "sheet_name")
 
 
@@ -29,7 +22,7 @@ def read_table(path: str | PathLike[str], *, table: str = "", **how: Any) -> Tab
     Detects the format by the content, not by the file's name. ``table``: the table of a SQLite file or the sheet of a
     workbook, if there are several. ``how``: sheet_name, or options of ``pandas.read_csv``: encoding, sep, decimal,
     thousands, na_values, dayfirst and dtype. Options that are not given are detected. Skips, with a warning, rows of
-    units below the header and rows of totals or notes at the end. Refuses more than 1 GiB of text or 200 million cells.
+    units, totals, subtotals, comments and notes. Refuses more than 1 GiB of text or 200 million cells.
     Raises ConfigError, UsageError, HostError.
     """
     unknown = next((name for name in how if name not in _OPTIONS), None)
@@ -62,9 +55,11 @@ def read_table(path: str | PathLike[str], *, table: str = "", **how: Any) -> Tab
 
 
 def _read(path: Path, table: str, how: dict[str, Any], told: list[str]) -> Table:
+    from paceline.columns.tables.aligned_text import SPACES, gap_of, one_column_warning, with_tabs
+    from paceline.columns.tables.decimal_marks import decimal_mark, unclear_columns
     from paceline.columns.tables.loaded_table import Table
     from paceline.columns.tables.packed_files import MOST_CELLS, read_parquet, text_of, too_large
-    from paceline.columns.tables.table_header import find_header, read_rows, separator_of
+    from paceline.columns.tables.table_header import find_header, header_warning, read_rows, separator_of
     from paceline.columns.tables.text_rows import TextRows, read_frame
 
     with path.open("rb") as opened:
@@ -73,19 +68,29 @@ def _read(path: Path, table: str, how: dict[str, Any], told: list[str]) -> Table
         return Table(read_parquet(path), path.name)
     file = text_of(path, start, table, how.pop("encoding", ""))
     told += [file.told] if file.told else []
-    head = file.text[: 2**22].decode("utf-8-sig", "ignore")
-    sep = file.sep or how.pop("sep", "") or separator_of(head)
+    text, sep = file.text, file.sep or how.pop("sep", "")
+    is_detected, head = not sep, text[: 2**22].decode("utf-8-sig", "ignore")
+    if gap := gap_of(head) if is_detected else SPACES * (sep == SPACES):
+        text, sep = with_tabs(text, gap, path.name), "\t"
+        head = text[: 2**22].decode("utf-8", "ignore")
+    sep = sep or separator_of(head)
     rows = read_rows(head, sep)
     above, names = find_header(rows, path.name)
-    if file.text.count(b"\n") * len(names) > MOST_CELLS:
+    if text.count(b"\n") * len(names) > MOST_CELLS:
         raise too_large(path.name)
-    dayfirst, decimal = how.pop("dayfirst", None), _chosen_mark(how)
+    doubts = [header_warning(rows, above, path.name)]
+    if is_detected and len(names) == 1:
+        doubts.append(one_column_warning(rows[above:], path.name))
+    dayfirst, decimal, unclear = how.pop("dayfirst", None), _chosen_mark(how), list[str]()
     if not decimal:
-        decimal, doubt = _decimal_mark(sep, [] if file.sep else rows)
-        told += [f"{path.name}: {doubt}"] if doubt else []
-    below = TextRows(file.text.rstrip(b"\r\n") + b"\n", sep, names, above, how, path.name)
-    frame = read_frame(below, decimal, told)
-    frame.attrs["unread"] = file.unread
+        decimal, doubt = decimal_mark(sep, [] if file.sep else rows)
+        doubts.append(doubt and f"{path.name}: {doubt}")
+        if decimal:
+            unclear = [names[at] for at in unclear_columns(sep, rows[above + 1 :], decimal) if at < len(names)]
+    told += filter(None, doubts)
+    below = TextRows(text.rstrip(b"\r\n") + b"\n", sep, names, above, how, path.name)
+    frame = read_frame(below, "" if unclear else decimal, told)
+    frame.attrs |= {"unread": file.unread, "unclear": unclear}
     return Table(frame, path.name, decimal=decimal, first_line=above + 2, typed=below.typed(), dayfirst=dayfirst)
 
 
@@ -96,32 +101,3 @@ def _chosen_mark(how: dict[str, Any]) -> str:
         decimal = decimal or {",": ".", ".": ","}[how["thousands"]]
         del how["thousands"]
     return decimal
-
-
-def _decimal_mark(sep: str, rows: list[list[str]]) -> tuple[str, str]:
-    """Detects a file's decimal mark from its first rows. Returns (mark, warning). The mark is "" if it must be detected
-    for each column separately. The warning for the user is "" unless the mark is a guess."""
-    cells = [cell.strip() for row in rows for cell in row]
-    for pattern in (_BOTH_MARKS, _ONE_MARK):
-        shown = {found[1]: cell for cell in cells if (found := pattern.fullmatch(cell))}
-        if shown.keys() == {","} and sep == "," and pattern is _ONE_MARK:  # "1,5" may be a decimal or two values
-            what = f"numbers such as {shown[',']!r} are read with decimal commas"
-            return "", f"{what}. If these are no decimals: read_table(..., decimal='.')"
-        if shown.keys() == {"."} and sep == ";" and pattern is _ONE_MARK and _has_unclear_column(rows):
-            # The mark stays unknown: even a file with decimal commas can have points, as in the time 10.15.
-            return "", ""
-        if shown:
-            return shown.popitem()[0] if len(shown) == 1 else "." if sep == "," else "", ""
-    if sep in "\t|" and (unclear := next((cell for cell in cells if re.fullmatch(_UNCLEAR, cell)), "")):
-        what = f"numbers such as {unclear!r} are read with decimal points"
-        return ".", f"{what}. If a comma is the decimal mark: read_table(..., decimal=',')"
-    return "." if sep == "," else "", ""
-
-
-def _has_unclear_column(rows: list[list[str]]) -> bool:
-    """True if some column has an ambiguous number such as 1.234, and no number that reveals the decimal mark."""
-    columns = ([cell.strip() for cell in column] for column in zip_longest(*rows, fillvalue=""))
-    return any(
-        any(re.fullmatch(_UNCLEAR, cell) for cell in cells) and not any(map(_ONE_MARK.fullmatch, cells))
-        for cells in columns
-    )

@@ -6,12 +6,12 @@ import csv
 import io
 import re
 from collections import Counter
-from itertools import islice, takewhile
+from itertools import islice, pairwise, takewhile
 from statistics import multimode
 
 import pandas as pd
 
-from paceline.columns.tables.table_rows import FIGURE
+from paceline.columns.tables.table_rows import FIGURE, are_figures
 from paceline.errors import ConfigError
 
 _ROWS = 200  # how many rows are examined
@@ -58,6 +58,22 @@ def find_header(rows: list[list[str]], source: str) -> tuple[int, list[str]]:
     names = [name.strip() for name in [""] * has_row_names + rows[at]]
     line = pd.DataFrame([names]).to_csv(header=False, index=False)
     return at, list(pd.read_csv(io.StringIO(line)))  # pandas names unnamed columns, and renames duplicates
+
+
+def header_warning(rows: list[list[str]], at: int, source: str) -> str:
+    """Returns a warning if the header, row ``at``, looks like data: it has a number or a date above each column of
+    these. Else returns "". Years and evenly spaced numbers are usual names."""
+    header, below = [cell.strip() for cell in rows[at]], [row for row in rows[at + 1 :] if len(row) == len(rows[at])]
+    columns = zip(header, zip(*below, strict=True), strict=False)
+    names = [name for name, cells in columns if are_figures([cell.strip() for cell in cells])]
+    if not names or not header[0] or not all(map(FIGURE.fullmatch, names)):
+        return ""
+    if all(map(str.isdecimal, names)):
+        steps = {int(after) - int(before) for before, after in pairwise(names)}
+        if all(1900 <= int(name) <= 2100 for name in names) or steps == {1} or (len(names) > 2 and len(steps) == 1):
+            return ""
+    what = f"line {at + 1:,} of {source} is read as the header, but looks like data: {', '.join(header)[:60]!r}"
+    return f"{what}. If the file has no header, give each column a name in the first row"
 
 
 def _below_properties(rows: list[list[str]], at: int) -> int:

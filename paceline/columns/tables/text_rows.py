@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from paceline.columns.tables.cell_values import differ_by_last_zeros
 from paceline.columns.tables.table_rows import no_data
 from paceline.errors import ConfigError
 
@@ -128,6 +129,11 @@ def read_frame(rows: TextRows, decimal: str, told: list[str]) -> Any:
     ]
     if doubtful:  # rereads the columns that may have lost digits, as unparsed text
         frame[doubtful] = rows.read_texts(doubtful, without=without)
+    fractions = [name for name, column in frame.items() if name not in typed and column.dtype.kind == "f"]
+    if fractions and re.search(rb'\.\d+0[\s",;|]', rows.text):
+        for name, column in rows.read_texts(fractions, without=without).items():
+            if differ_by_last_zeros("\n".join(column.dropna().unique())):
+                frame[name] = column
     if others:
         what = "a row that is" if len(others) == 1 else f"{len(others)} rows that are"
         told.append(f"{rows.source} is read without {what} no data: {_listed(others.values())}")

@@ -207,8 +207,8 @@ def test_reads_long_texts_and_dates_at_the_end_of_time(tmp_path: Path) -> None:
 
 
 def test_decimal_comma_of_one_column_decides_for_the_others(tmp_path: Path) -> None:
-    table = paceline.read_table(saved(tmp_path, "day;a;b;c\n31.01.2024;2,5;1.234;1,234\n01.02.2024;3;5.678;5,678\n"))
-    assert (table.a.tolist(), table.b.tolist(), table.c.tolist()) == ([2.5, 3], [1234, 5678], [1.234, 5.678])
+    table = paceline.read_table(saved(tmp_path, "day;a;b;c\n31.01.2024;2,5;1.234;1,234\n01.02.2024;3;678;5,678\n"))
+    assert (table.a.tolist(), table.b.tolist(), table.c.tolist()) == ([2.5, 3], [1234, 678], [1.234, 5.678])
     assert table.day.tolist() == [datetime(2024, 1, 31), datetime(2024, 2, 1)]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 import sqlite3
 import warnings
 import zipfile
@@ -27,8 +28,13 @@ def read(folder: Path, data: str | bytes, **how: Any) -> Any:
 @pytest.mark.parametrize(
     ("text", "wanted"),
     [
-        ('pay,answers,size\n"1,234","1,2",1.5\n"2,500",3,2\n', [1234, 2500]),
-        ("pay;size\n1.234;3,1\n2.500;3,2\n", [1234, 2500]),  # another column shows the decimal mark
+        ('pay,answers,size\n"1,234","1,2",1.5\n"500",3,2\n', [1234, 500]),
+        ("pay;size\n1.234;3,1\n500;3,2\n", [1234, 500]),  # another column shows the decimal mark
+        ("pay;sum\n1.234;1.003,1\n2.500;3,2\n", [1234, 2500]),
+        ("size,n\n1.234,1\n2.345,2\n", [1.234, 2.345]),
+        ("weight\tph\n1,250\t7.1\n0,750\t7.25\n", [1.25, 0.75]),
+        ("version,n\n3.1,1\n3.10,2\n", ["3.1", "3.10"]),
+        ("price,n\n3.10,1\n3.25,2\n", [3.1, 3.25]),
         ("size\tn\n1.234\t0.5\n2.345\t0.7\n", [1.234, 2.345]),
         ("size;pay\n2,5;1.234,50\n3;12\n", [2.5, 3]),
         ('balance\n"-1.234,50"\n"+80,00"\n', [-1234.5, 80]),  # of a bank that separates fields by commas
@@ -64,6 +70,13 @@ def test_a_column_is_read_by_its_own_cells(tmp_path: Path, text: str, wanted: li
     [
         ("pay;part\n1.234;3,1\n2.500;3.2\n", {"decimal": ","}, [1234, 2500]),
         ("people;begins\n1.234;10.15\n2.500;9.30\n", {"decimal": ","}, [1234, 2500]),  # a time shows no decimal mark
+        ("people\tbegins\n1.234\t10.15\n987\t9.30\n", {"decimal": ","}, [1234, 987]),
+        ("people,begins\n1.234,10.15\n987,9.30\n", {"decimal": ","}, [1234, 987]),
+        ("people   n\n 1.234   1\n   987   2\n", {"decimal": ","}, [1234, 987]),
+        ("temp|n\n21.375|1\n", {"decimal": "."}, [21.375]),
+        ("weight\tn\n1,250\t1\n3,750\t2\n", {"decimal": ","}, [1.25, 3.75]),
+        ('weight,n\n"1,250",1\n"3,750",2\n', {"decimal": ","}, [1.25, 3.75]),
+        ("latitude;price\n52.520;1,5\n52.511;2,25\n", {"decimal": "."}, [52.52, 52.511]),
         ("pay;n\n1,234 \u20ac;1\n", {"decimal": "."}, [1234]),
         ("rate,n\n1.5,1\n-,2\n", {"na_values": ["-"]}, [1.5, np.nan]),
         ('rate,n\n"1,5",1.5\nnd,2\n', {"decimal": ",", "na_values": ["nd"]}, [1.5, np.nan]),
@@ -73,7 +86,7 @@ def test_a_column_is_read_by_its_own_cells(tmp_path: Path, text: str, wanted: li
 def test_an_unclear_number_names_the_option_that_settles_it(
     tmp_path: Path, text: str, how: dict[str, Any], wanted: list[float]
 ) -> None:
-    name = text.partition("\n")[0].replace("\t", ",").replace(";", ",").partition(",")[0]
+    name = re.split(r"\W", text)[0]
     option = ", ".join(f"{option}={value!r}" for option, value in how.items())
     with pytest.raises(ConfigError) as told:
         read(tmp_path, text).floats(name)
@@ -85,7 +98,6 @@ def test_an_unclear_number_names_the_option_that_settles_it(
     ("text", "seen", "other", "otherwise"),
     [
         ('temp,n\n"12,5",1\n7,2\n', [12.5, 7], ".", ["12,5", "7"]),  # or several answers to one question
-        ("temp\tn\n21.375\t1\n", [21.375], ",", [21375]),
     ],
 )
 def test_a_doubtful_decimal_mark_is_told(
@@ -123,6 +135,15 @@ def test_an_unclear_day_names_the_option_that_settles_it(tmp_path: Path) -> None
         "city,sales\n,-\n,1000\nUlm,10\nBonn,25\nKiel,30\n",
         "city,sales\nUlm,10\nBonn,25\nKiel,30\n\nFrom the city's office\n* provisional\n",
         "city,sales\nUlm,10\nBonn,25\nKiel,30\nSource: city office\n",
+        "city,sales\nUlm,10\nBonn,25\nKiel,30\n=======\nRemarks\nKiel is estimated\n",
+        "city,sales\nUlm,10\nBonn,25\nKiel,30\nFootnotes\n1 - Estimated.\n",
+        "city,sales\nUlm,10\n# counted again, by hand\nBonn,25\nKiel,30\n",
+        "sales,city\n10,Ulm\n#12,Jena\n25,Bonn\n30,Kiel\n",
+        "area,city,sales\nS,Ulm,10\nS,Bonn,25\nTotal,,35\nN,Kiel,30\nTotal,,30\nTotal,,65\n",
+        "city,sales\nUlm,10\nBonn,25\nSouth Total,35\nKiel,30\nSubtotal,30\nGrand Total,65\n",
+        "city,sales\nTotal South,35\nUlm,10\nBonn,25\nTotal North,30\nKiel,30\n",
+        "area,city,sales\n1,Ulm,10\n1,Bonn,25\n1,Summe,35\n2,Kiel,30\n2,Summe,30\n",
+        "city  sales\n----  -----\nUlm      10\nBonn     25\nKiel     30\n",
     ],
 )
 def test_totals_units_and_notes_are_no_rows(tmp_path: Path, text: str) -> None:
@@ -139,6 +160,10 @@ def test_totals_units_and_notes_are_no_rows(tmp_path: Path, text: str) -> None:
         ("sex,year,n\nf,1,1\nf,2,2\nm,1,3\nm,2,3\ntotal,1,4\ntotal,2,5\n", 6),
         ("city,sales\n\nUlm,1\n\nBonn,2\n\nKiel,\n", 3),
         ("tweet,label\n@kim hello,1\nno,0\n@lea why,\n", 3),
+        ("film,year\nHeat,1995\nGhost,1990\nTotal Recall,1990\nUp,2009\n", 4),
+        ("colour,n\n#fff,1\n#000,2\nred,3\n", 3),
+        ("depth,n\n1,1\n#REF!,2\n3,3\n", 3),
+        ("country,2019,2020\nPeru,1,2\nChad,3,4\n", 2),
         ("wind\n5\nNA\n7\nNA\n", 4),
     ],
 )
@@ -226,3 +251,32 @@ def test_codes_and_blobs_of_sqlite_are_no_numbers(tmp_path: Path) -> None:
     assert table.room.tolist() == ["1E3", "10E2"]
     with pytest.raises(ConfigError, match=r"'the photo' of rooms.db is of type BLOB"):
         table["the photo"]
+
+
+@pytest.mark.parametrize("text", ["71,1.82,Ada\n64,1.70,Ben\n", "Ada;71\nBen;64\n", "2024-01-01,Ada\n2024-01-02,Ben\n"])
+def test_a_header_that_looks_like_data_is_named(tmp_path: Path, text: str) -> None:
+    with pytest.warns(UserWarning, match="line 1 of table is read as the header, but looks like data"):
+        read(tmp_path, text)
+
+
+@pytest.mark.parametrize(
+    "text", ["town    heat\nBad Ems   20.5\nUlm    9\n", "# July\r\n  n heat\r\n  1 20,5\r\n  2    9\r\n"]
+)
+def test_reads_columns_that_are_aligned_by_spaces(tmp_path: Path, text: str) -> None:
+    assert read(tmp_path, text).heat.tolist() == [20.5, 9]
+
+
+def test_names_spaces_that_may_separate_columns(tmp_path: Path) -> None:
+    text = "depth heat\n1 20.5\n2 9\n"
+    with pytest.warns(UserWarning, match="one column.*sep="):
+        read(tmp_path, text)
+    assert read(tmp_path, text, sep=r"\s+").heat.tolist() == [20.5, 9]
+    with pytest.raises(ConfigError, match="line 4 of table has 1 fields"):
+        read(tmp_path, text + "  7\n", sep=r"\s+")
+
+
+def test_codes_that_are_read_as_dates_are_named(tmp_path: Path) -> None:
+    text = "goods,n\n01.11.11,1\n01.11.12,2\n"
+    with pytest.warns(UserWarning, match="read as dates.*dtype="):
+        read(tmp_path, text)["goods"]
+    assert read(tmp_path, text, dtype={"goods": str}).goods.tolist() == ["01.11.11", "01.11.12"]
