@@ -23,7 +23,7 @@ CASES = {
     "short epochs": (64, 10, "nothing"),
     "small model": (64, 1000, "nothing"),
     "2 GB of data": (64, 1000, "data"),
-    "100 MB of best weights": (2500, 100, "weights"),
+    "100 MB of best weights": (2500, 20, "weights"),
 }
 _SCRIPT = """
 import copy, json, sys, time
