@@ -16,7 +16,7 @@ CONFIG = {"--config FILE": "read options from this TOML file"}
 SHOW = {
     "Common": {"--dry-run": "show the settings without training; with --layout, also estimate the memory"},
     "Output": {
-        "--quiet": "show only errors and what the script prints",
+        "--quiet": "show only errors, warnings and what the script prints",
         "--json": "print the result as one JSON object, the last line of stdout; messages go to stderr",
         "--all": "with --dry-run, also show the options that have their default value",
     },

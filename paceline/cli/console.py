@@ -32,8 +32,8 @@ BAR_CELLS = 20
 MOST_VALUES = 3  # number of values from ``run.log`` that are shown beside the loss
 ERASE = "\r\x1b[2K\x1b[0m"  # go to the start of the line, erase it, reset colours
 # Kinds of events that are not printed: they are routine, or the run's header or final error already reports them.
-SILENT = {"join", "leave", "resume", "failed", "died", "compared"}
-LOUD = {"warning"}  # kinds of events that are printed even with --quiet
+SILENT = {"join", "leave", "resume", "failed", "died"}
+LOUD = ("warning: ", "first step not compared: ")  # lines that begin so are printed even with --quiet
 
 
 class Console:
@@ -94,9 +94,9 @@ class Console:
                 # A worker's exception: printed later if the worker is replaced, else reported as the run's final error
                 if record.kind == "raised":
                     self._raised.append(stamped(record.text))
-                elif self._quiet and record.kind in LOUD:
+                elif self._quiet and record.kind == "warning":
                     new_screen(is_stderr=True).print(record.text, soft_wrap=True)
-                elif record.text.startswith("warning: "):
+                elif record.text.startswith("warning: ") or record.kind == "compared":
                     self.say(record.text)
                 # Print a process's death only if training continues. Otherwise the run's final error reports it.
                 elif record.kind not in SILENT or (record.kind == "died" and not record.ends_run):
@@ -108,8 +108,11 @@ class Console:
                 self.clear()
 
     def say(self, *lines: str | Text) -> None:
-        """Prints paceline's own lines above the progress line. With --quiet, prints nothing."""
+        """Prints paceline's own lines above the progress line. With --quiet, prints only warnings, to stderr."""
         if self._quiet:
+            for line in lines:
+                if str(line).startswith(LOUD):
+                    new_screen(is_stderr=True).print(line, soft_wrap=True)
             return
         self._redraw(ERASE)
         if self._same:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, TypeAlias
 
 from torch import nn
 
 from paceline.data.dealing import Dealing
+from paceline.engine.epochs.stored_variables import RESUMED
 from paceline.engine.worker.local_seat import LocalSeat
 from paceline.engine.worker.worker import Worker
-from paceline.first_step.first_step import FirstStep
+from paceline.first_step.first_step import FirstStep, tell_not_compared
 from paceline.first_step.same_samples import SameSampleGradient
 from paceline.paces import Sync
 
@@ -19,23 +21,31 @@ BatchComparison: TypeAlias = "Callable[[Dealing], Iterator[Any] | None]"
 
 
 def comparisons(worker: object, models: Sequence[nn.Module], tell: Callable[[str, str], None]) -> list[BatchComparison]:
-    """Returns the gradient checks for this worker. There are none if the script runs as a plain single process, or on
-    another host than the coordinator.
+    """Returns the gradient checks for this worker. Where gradients are averaged but cannot be compared, makes worker 0
+    say why at its first step.
     """
-    if not isinstance(worker, Worker) or not isinstance(worker.seat, LocalSeat):
+    if not isinstance(worker, Worker):
         return []
-    job, context = worker.job, worker.seat.context
-    is_new = context.resume is None and not context.board.deaths[worker.rank]
-    is_alone = worker.seat.num_workers == 1
-    averages = not is_alone or (job.batches_per_step or 1) > 1
-    if not averages or not is_new or job.stages > 1 or job.parties or job.check_first_step == "off":
+    job, seat = worker.job, worker.seat
+    is_alone = seat.num_workers == 1
+    if (is_alone and (job.batches_per_step or 1) == 1) or job.check_first_step == "off":
         return []
-    if worker.seat.rows.followed and not isinstance(job.pace, Sync):
-        return []  # other workers would update the embedding rows while the check reads them
+    if restart := seat.variable_calls.restart:
+        if restart == RESUMED and worker.rank == 0:  # no error: the run's first step is past
+            worker.before_first_step = partial(tell, "first step not compared: the run is resumed", "compared")
+        return []
+    if not isinstance(seat, LocalSeat) or job.stages > 1 or job.parties:
+        if worker.rank == 0:
+            why = "worker 0 is not on the coordinator's machine"
+            why = "the run has --layout" if job.stages > 1 else "the run has --apart" if job.parties else why
+            worker.before_first_step = partial(tell_not_compared, worker, why, tell)
+        return []
     first = FirstStep(worker, models, tell) if worker.rank == 0 else None
     found: list[BatchComparison] = [] if first is None else [first]
+    if first is not None:
+        worker.before_first_step = first.before_step
     # Skipped with --assign hash or block: scripts may then keep per-sample state, so workers' gradients may differ.
     if not is_alone and isinstance(job.pace, Sync) and job.data == "shared" and job.assign == "round_robin":
         # This check runs first, so that it is not started inside a process that the other check has forked.
-        found.insert(0, SameSampleGradient(worker, worker.seat, models, first))
+        found.insert(0, SameSampleGradient(worker, seat, models, first))
     return found

@@ -26,11 +26,21 @@ from torch import nn
 from paceline.data.dealing import Dealing
 from paceline.engine.worker.worker import Worker
 from paceline.errors import ConfigError, warning
-from paceline.first_step.cut_off import cut_off
-from paceline.first_step.forks import fork, forked
+from paceline.first_step.cut_off import NOT_ISOLATED, cut_off, give_up_for
+from paceline.first_step.forks import CRASHED, ScriptFork, fork, forked, give_up
 from paceline.first_step.gradients import Finding, Seen, carries, judge
 from paceline.first_step.halves import FIRST, OTHERS, SECOND, SWAPPED, WHOLE, BatchPart, MakeBatch, batches
-from paceline.first_step.script_copy import BATCH_NORM, CopyRecorder, can_copy, own_tables, read_seen
+from paceline.first_step.inherited import reopen_files
+from paceline.first_step.script_copy import (
+    BATCH_NORM,
+    EVALUATES,
+    CopyRecorder,
+    is_training,
+    own_tables,
+    read_seen,
+    reads_rows,
+    why_no_copy,
+)
 from paceline.first_step.words import Told, words_for
 
 _LIMIT_S = 20.0  # time limit in seconds for all attempts of the check together
@@ -67,9 +77,11 @@ class FirstStep:
         self._worker, self._models, self._tell, self._left = worker, models, tell, _TRIES
         self._took_s = 0.0
         self.has_told = False  # True if the user was warned
+        self.has_compared = self._has_stepped = False
+        self._why_not = "the script took its first step outside of a loop over a wrapped loader"
         self._copy: _CopyStarted | None = None  # set only in a forked copy of the worker: that copy's task
         self._record: CopyRecorder
-        self._answer = -1  # in the forked process that compares gradients: the pipe to worker 0
+        self._fork: ScriptFork  # set only in the forked process that compares gradients
 
     def __call__(self, dealing: Dealing) -> Iterator[Any] | None:
         """Runs the check, which may take seconds. Returns None in worker 0; in a forked copy of the worker, returns the
@@ -77,49 +89,68 @@ class FirstStep:
         """
         if self._copy is not None:
             return self._record.give(batches(dealing, self._choose))
-        if not self._left or not can_copy(self._worker, self._models, dealing):
+        if not self._left:
             return None
-        self._left -= 1
+        if why := why_no_copy(self._worker, dealing):
+            self._why_not = why
+            return None
+        if self._has_stepped and not is_training(self._models):
+            return None  # before the first step, a copy finds out whether the loop calls model.train() itself
         result, begun_s = Result(), time.monotonic() - self._took_s
         for writes in (False, True):  # first try without allowing file writes: isolating them takes 0.3 s longer
             try:
                 with forked() as copy:
                     if not copy.pid:
-                        self._answer = copy.pipe
-                        return self._in_copy(dealing, copy.folder, writes=writes)
-                    answer = copy.answer(until_s=begun_s + _LIMIT_S)
+                        self._fork = copy
+                        return self._in_copy(dealing, writes=writes)
+                    answer, why = copy.answer(until_s=begun_s + _LIMIT_S), copy.reason()
             except OSError as error:
                 answer = f"no copy could be started: {error.strerror}"
-            result = Result(unknown=answer) if isinstance(answer, str) else _decoded(answer)
             self._took_s = time.monotonic() - begun_s
+            if writes and why.startswith(NOT_ISOLATED):
+                break  # the first attempt has the reason that concerns the script
+            result = Result(unknown=answer) if isinstance(answer, str) else _decoded(answer, why)
             if isinstance(answer, str) or not result.unknown:
                 self._left = 0
+            if not self._left or result.unknown == EVALUATES:
                 break
-        self._report(result)
+        if not result.unknown:
+            self._report(result.told)
+            return None
+        self._why_not = result.unknown
+        if self._left and result.unknown != EVALUATES:
+            self._left -= 1
         return None
 
-    def _report(self, result: Result) -> None:
-        told = result.told
+    def before_step(self) -> None:
+        """Says why nothing was compared, if so. Call it before the worker's first step. Raises ConfigError."""
+        self._has_stepped = True
+        if not self.has_compared:
+            tell_not_compared(self._worker, self._why_not, self._tell)
+
+    def _report(self, told: Told) -> None:
+        self.has_compared = True
         if told.what and self._worker.job.check_first_step == "error":
             raise ConfigError(told.what, why=told.why, fix=told.fix)
         if told.what:
             self.has_told = True
             self._tell(warning(told.what, why=told.why, fix=told.fix), "alarm")
         how = "not as in one process" if told.what else "as in one process"
-        how = f"not compared: {result.unknown}" if result.unknown else f"{how}, compared in {self._took_s:.1f} s"
-        self._tell(f"first step {how}", "compared")
+        self._tell(f"first step {how}, compared in {self._took_s:.1f} s", "compared")
 
-    def _in_copy(self, dealing: Dealing, folder: str, *, writes: bool) -> Iterator[Any]:
+    def _in_copy(self, dealing: Dealing, *, writes: bool) -> Iterator[Any]:
         """Runs in the fork of worker 0 that compares gradients. That process forks further copies, and only in those
         does this generator yield batches to the script.
         """
         try:
-            cut_off(self._answer, folder, writes=writes)
+            cut_off(self._fork, writes=writes, reads_rows=reads_rows(self._worker))
             own_tables(self._worker, self._models)
             given = batches(dealing, self._choose)
             first = next(given)
-        except BaseException:  # noqa: BLE001  of the data set or the collate_fn
-            os._exit(1)
+        except StopIteration:
+            give_up("the loader gave a copy of the script no batch")
+        except BaseException as error:  # noqa: BLE001  of the data set or the collate_fn
+            give_up_for(error)
         yield from self._record.give(chain([first], given))
 
     def _choose(self, make: MakeBatch) -> BatchPart:
@@ -136,7 +167,7 @@ class FirstStep:
                 later = None if copy.later is None else partial(make, copy.later)
                 self._record = CopyRecorder(self._worker, self._models, copy.answer, still=copy.still, later=later)
             else:
-                with open(self._answer, "wb") as answer:
+                with open(self._fork.pipe, "wb") as answer:
                     answer.write(msgspec.msgpack.encode(result))
                 os._exit(0)
         return self._copy.part
@@ -157,7 +188,9 @@ class FirstStep:
         ):
             seen = _run_all(options, later=self._later())
             if seen is None:
-                why = why or "the script took no optimizer step"
+                why = why or self._fork.reason() or CRASHED
+                if why == EVALUATES:
+                    break
                 continue
             found = judge(*seen)
             if found.kind == "unknown":
@@ -193,6 +226,14 @@ class FirstStep:
         return OTHERS if assign == "hash" else FIRST
 
 
+def tell_not_compared(worker: Worker, why: str, tell: Callable[[str, str], None]) -> None:
+    """Says that the first step was not compared. With ``--check-first-step error``, raises ConfigError instead."""
+    if worker.job.check_first_step == "error":
+        what = "the first step could not be compared with one process, as --check-first-step error demands"
+        raise ConfigError(what, why=why, fix="to train without the comparison: --check-first-step warn")
+    tell(f"first step not compared: {why}", "compared")
+
+
 def _confirmed(weights: Finding, usual: Finding) -> Finding:
     """Cross-checks the finding that the loss is a weighted mean over the samples.
 
@@ -206,8 +247,8 @@ def _confirmed(weights: Finding, usual: Finding) -> Finding:
     return replace(weights, names=usual.names)
 
 
-def _decoded(answer: bytes) -> Result:
-    return msgspec.msgpack.decode(answer, type=Result) if answer else Result(unknown="the data could not be read twice")
+def _decoded(answer: bytes, reason: str) -> Result:
+    return msgspec.msgpack.decode(answer, type=Result) if answer else Result(unknown=reason or CRASHED)
 
 
 def _run_all(options: BatchPart, *, still: bool = False, later: str | None = None) -> tuple[Seen, Seen, Seen] | None:
@@ -230,6 +271,7 @@ def _run(part: BatchPart, *, still: bool = False, later: BatchPart | None = None
     """
     pid, pipe = fork()
     if not pid:
+        reopen_files()  # each copy reads from the same positions
         raise _CopyStarted(part, still, pipe, later)
     with open(pipe, "rb") as answer:
         data = answer.read()

@@ -12,26 +12,37 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from multiprocessing.connection import wait
 from pathlib import Path
+from typing import NoReturn
 
 import torch
 
 from paceline.engine.process.activity import activity
 from paceline.engine.process.kernel_attributes import die_with
 from paceline.layouts.forked_copy import threads_after_fork
+from paceline.memory.system_calls import memfd_create
 
+CRASHED = "a copy of the script was killed or crashed"  # the reason if a copy has given none
 _PROC = Path("/proc")
 _IDLE_S, _LOOK_S = 2.0, 0.5
+_REASON_BYTES = 300
+_reason_file = -1  # in a copy and its own forks: where ``give_up`` writes
 
 
 @dataclass(frozen=True)
 class ScriptFork:
     """A fork of the worker, as seen by the parent or the child. ``pid``: the child's process ID, or 0 in the child.
     ``pipe``: this process's end of the pipe from child to parent. ``folder``: where the child may write.
+    ``reason_file``: the file in which the child and its forks say why they have no result.
     """
 
     pid: int
     pipe: int
     folder: str
+    reason_file: int
+
+    def reason(self) -> str:
+        """Returns why a copy has last given up; "" if none has."""
+        return os.pread(self.reason_file, _REASON_BYTES, 0).decode(errors="replace").strip()
 
     def answer(self, until_s: float) -> bytes | str:
         """Waits until the forked process exits, and returns the bytes that it has sent. If the process stays idle, or
@@ -56,18 +67,29 @@ def forked() -> Iterator[ScriptFork]:
     """Forks this process. When the parent leaves the ``with`` block, it kills the child and deletes the child's
     temporary folder. Raises OSError if the folder or the process cannot be created.
     """
-    folder = tempfile.mkdtemp(prefix="paceline-")
+    global _reason_file
+    folder, reason_file = tempfile.mkdtemp(prefix="paceline-"), memfd_create("paceline-reason")
     pid, pipe = fork()
     if not pid:
-        yield ScriptFork(pid, pipe, folder)
+        _reason_file = reason_file
+        yield ScriptFork(pid, pipe, folder, reason_file)
         return
     try:
-        yield ScriptFork(pid, pipe, folder)
+        yield ScriptFork(pid, pipe, folder, reason_file)
     finally:
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
         os.close(pipe)
+        os.close(reason_file)
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def give_up(reason: str) -> NoReturn:
+    """Ends this copy of the worker, and leaves the reason for ``ScriptFork.reason``."""
+    try:
+        os.pwrite(_reason_file, reason.encode(errors="replace").ljust(_REASON_BYTES), 0)
+    finally:
+        os._exit(1)
 
 
 def fork() -> tuple[int, int]:

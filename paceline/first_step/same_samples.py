@@ -8,7 +8,6 @@ script's own random numbers.
 
 from __future__ import annotations
 
-import os
 import random
 import time
 from collections.abc import Iterator, Sequence
@@ -27,11 +26,11 @@ from paceline.engine.variables.attributes import attributes_of
 from paceline.engine.variables.frames import running_scopes
 from paceline.engine.worker.local_seat import LocalSeat
 from paceline.engine.worker.worker import Worker
-from paceline.first_step.cut_off import cut_off
+from paceline.first_step.cut_off import cut_off, give_up_for
 from paceline.first_step.first_step import FirstStep
-from paceline.first_step.forks import ScriptFork, forked
+from paceline.first_step.forks import CRASHED, ScriptFork, forked
 from paceline.first_step.halves import BatchPart, MakeBatch, batches
-from paceline.first_step.script_copy import CopyRecorder, can_copy, own_tables, read_seen
+from paceline.first_step.script_copy import CopyRecorder, is_training, own_tables, read_seen, reads_rows, why_no_copy
 from paceline.protocol.messages import SameSamples
 
 _EPOCHS = (2, 5, 20)  # epochs after which workers compare gradients; about 0.1 s each for a small model
@@ -58,20 +57,23 @@ class SameSampleGradient:
         epochs, left_out, first = self._seat.progress.passes, self._seat.left_out, self._first
         if epochs not in self._left or (left_out is not None and left_out.asked_rank) or (first and first.has_told):
             return None
-        if not can_copy(self._worker, self._models, dealing):
+        if why_no_copy(self._worker, dealing) or not is_training(self._models):
             return None
         try:
             with forked() as copy:
                 if not copy.pid:
                     return self._in_copy(dealing, copy)
-                answer = copy.answer(time.monotonic() + _LIMIT_S)
-        except OSError:
-            answer = b""
+                answer, why = copy.answer(time.monotonic() + _LIMIT_S), copy.reason()
+        except OSError as error:
+            answer, why = b"", f"no copy could be started: {error.strerror}"
         seen = read_seen(answer) if isinstance(answer, bytes) else None
         if seen is None:
             self._tries -= 1
             if isinstance(answer, str) or not self._tries:
                 self._left.clear()  # give up: later checks would fail or time out as well
+                if first is not None and first.has_compared:
+                    why = answer if isinstance(answer, str) else why or CRASHED
+                    self._seat.tell(f"workers' gradients not compared after epoch {epochs}: {why}", "unchecked")
             return None
         self._left.remove(epochs)
         self._tries = _TRIES
@@ -83,7 +85,7 @@ class SameSampleGradient:
 
     def _in_copy(self, dealing: Dealing, copy: ScriptFork) -> Iterator[Any]:
         try:
-            cut_off(copy.pipe, copy.folder, writes=False)
+            cut_off(copy, writes=False, reads_rows=reads_rows(self._worker))
             own_tables(self._worker, self._models)
             _seed_alike()
             made: list[MakeBatch] = []
@@ -98,8 +100,8 @@ class SameSampleGradient:
             self._record = CopyRecorder(
                 self._worker, self._models, copy.pipe, mark=mark, later=partial(made[0], _SAMPLES)
             )
-        except BaseException:  # noqa: BLE001  of the data set or the collate_fn
-            os._exit(1)
+        except BaseException as error:  # noqa: BLE001  of the data set or the collate_fn
+            give_up_for(error)
         yield from self._record.give(chain([first], given))
 
 

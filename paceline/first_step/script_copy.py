@@ -26,13 +26,16 @@ from paceline.engine.process.steady_random import SteadyRandom
 from paceline.engine.worker.local_seat import LocalSeat
 from paceline.engine.worker.worker import Worker
 from paceline.engine.worker.worker_sums import Summand
+from paceline.first_step.forks import give_up
 from paceline.first_step.gradients import Seen, sums_of
 from paceline.first_step.halves import counts_in
 from paceline.memory.sum_area import Numbers
+from paceline.paces import Sync
 from paceline.params.rows import parameters_with_rows
 from paceline.params.table import is_window
 
 BATCH_NORM = nn.modules.batchnorm._BatchNorm
+EVALUATES = "the loop over the loader began like an evaluation, with the model in eval mode or without gradients"
 _MOST_BATCHES = 40  # most batches that a script may read before its first step
 _AFTER_STEP = 8  # most batches for a script with several optimizers, once one of them has stepped
 
@@ -56,12 +59,12 @@ class CopiedWorker(Worker):
     def loaded(self, parameters: Iterable[nn.Parameter]) -> None: ...
 
     def add_exchange(self, *_: Any, **__: Any) -> NoReturn:  # called if the script unfreezes parameters
-        os._exit(1)
+        give_up("the script adds parameters or an optimizer inside its loop")
 
     def flush_metrics(self) -> None: ...
 
     def finish(self) -> NoReturn:
-        os._exit(0)
+        give_up("the script ended without an optimizer step")
 
 
 class CopiedSeat(LocalSeat):
@@ -70,7 +73,7 @@ class CopiedSeat(LocalSeat):
     def barrier(self) -> None: ...
 
     def copy_from_first(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> NoReturn:
-        os._exit(0)
+        _leave()
 
     def log(self, loss: float | None, values: dict[str, float]) -> None: ...
 
@@ -98,6 +101,7 @@ class CopyRecorder:
         seat = worker.seat
         assert isinstance(seat, LocalSeat), "only workers beside the coordinator are copied"
         self._exchanges, self._answer, self._later = worker.exchanges, answer, later
+        self._models, self._has_backward = models, False
         self._seen, self._batches, self._stepped = Seen(mark=mark), 0, set[int]()
         self._is_later = False  # True after the first step
         self.has_met = False  # True if the script has called ``run.sum`` or ``run.mean``
@@ -141,6 +145,8 @@ class CopyRecorder:
             self._batches += 1
             with self._random:
                 yield batch
+            if not (self._has_backward or self._stepped or is_training(self._models)):
+                give_up(EVALUATES)
             seed_all(self._batches)  # so all forked copies read the same data, whatever the script has drawn
         self._end()
 
@@ -152,6 +158,7 @@ class CopyRecorder:
 
     def _divided(self, loss: Any) -> None:
         """Records, before each backward pass, whether the script has divided the loss by its number of samples."""
+        self._has_backward = True
         with _disable_current_modes():
             self._seen.is_divided |= isinstance(loss, Tensor) and _is_divided_by(loss, self._seen.samples)
 
@@ -181,8 +188,9 @@ class CopyRecorder:
             # Skip the second step's gradient: not all optimizers have stepped, or the script has called ``run.sum`` or
             # ``run.mean``, which may synchronize its state across workers.
             os._exit(0)
-        if self._stepped:
-            self._send()
+        if not self._stepped:
+            give_up(f"the script took no optimizer step in {self._batches} batches of its loader")
+        self._send()
         os._exit(0)
 
     def _send(self) -> None:
@@ -199,13 +207,28 @@ class CopyRecorder:
             answer.write(len(data).to_bytes(8, "big") + data)
 
 
-def can_copy(worker: Worker, models: Sequence[nn.Module], dealing: Dealing) -> bool:
-    """True if the script is about to train, and a fork of this process could continue it. A fork cannot use CUDA."""
-    is_main = threading.current_thread() is threading.main_thread()  # a fork keeps only the calling thread
-    is_training = torch.is_grad_enabled() and any(model.training for model in models)
-    if not (worker.exchanges and is_main and is_training) or dealing.whole is None:
-        return False
-    return all(parameter.device.type == "cpu" for exchange in worker.exchanges for parameter in exchange.parameters)
+def is_training(models: Sequence[nn.Module]) -> bool:
+    return torch.is_grad_enabled() and any(model.training for model in models)
+
+
+def why_no_copy(worker: Worker, dealing: Dealing) -> str:
+    """Returns why a fork of this process could not continue the script's training; "" if it could."""
+    if not worker.exchanges:
+        return "the loop over the loader began before the optimizer was wrapped"
+    if any(parameter.device.type != "cpu" for exchange in worker.exchanges for parameter in exchange.parameters):
+        return "the model is on a GPU, which a forked copy of the worker cannot use"
+    if threading.current_thread() is not threading.main_thread():  # a fork keeps only the calling thread
+        return "the loader is not read by the script's main thread"
+    if dealing.whole is None:
+        return "the run has --data served"
+    if reads_rows(worker) and not isinstance(worker.job.pace, Sync):
+        return f"at --pace {worker.job.pace}, other workers change the rows of a paceline.Embedding meanwhile"
+    return "" if torch.is_grad_enabled() else EVALUATES
+
+
+def reads_rows(worker: Worker) -> bool:
+    """True if the script trains a ``paceline.Embedding``."""
+    return isinstance(worker.seat, LocalSeat) and bool(worker.seat.rows.followed)
 
 
 def own_tables(worker: Worker, models: Sequence[nn.Module]) -> None:
@@ -231,7 +254,7 @@ def _do_nothing(*_: Any) -> None: ...
 
 
 def _leave(*_: Any, **__: Any) -> NoReturn:
-    os._exit(0)
+    give_up("the script needs the other workers before its step, as for run.wrap")
 
 
 def _compute_simply(before_backward: Any) -> None:

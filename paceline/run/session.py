@@ -41,7 +41,7 @@ from paceline.engine.worker.worker import Worker
 from paceline.engine.worker.worker_sums import Summand, add_up
 from paceline.errors import ConfigError, UsageError, warning
 from paceline.federated.privacy import protect
-from paceline.first_step.comparisons import BatchComparison, comparisons
+from paceline.first_step.comparisons import comparisons
 from paceline.layouts.hosts.stage_scripts import Stages
 from paceline.memory.board import AWAITS_ITS_STAGES, Aborted
 from paceline.memory.channel import Closed
@@ -86,7 +86,7 @@ class Run:
         self._buffers: list[AlikeBuffers] = []
         self._has_wrapped = False
         self._directory: Path | None = None
-        self._comparisons: list[BatchComparison] | None = None
+        self._comparisons = comparisons(self.worker, self._models, self._tell)
         # Each worker gets a seed of its own, except with ``--batches-per-step``, which seeds the RNG per batch.
         self._seeds = OwnSeeds(0 if self.worker and self.worker.job.batches_per_step else self._rank)
         self._stages = stages
@@ -406,8 +406,6 @@ class Run:
         assert self.worker is not None
         self.worker.setup.before_loop()
         self._seeds.draw()
-        if self._comparisons is None:
-            self._comparisons = comparisons(self.worker, self._models, self._tell)
         given = (compare(dealing) for compare in self._comparisons)
         return next((batches for batches in given if batches is not None), None)
 

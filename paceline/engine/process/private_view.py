@@ -27,6 +27,7 @@ _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _MS_REMOUNT, _MS_BIND, _MS_REC, _MS_PRIVATE, _MS_RELATIME = 0x20, 0x1000, 0x4000, 0x40000, 0x200000
 MOST_FILES, MOST_BYTES = 2000, 200_000_000  # most files and bytes to copy; the rest become symbolic links
 _LANDLOCK_CREATE, _LANDLOCK_ADD, _LANDLOCK_RESTRICT = 444, 445, 446  # system call numbers, equal on all processors
+_LANDLOCK_CONNECT_TCP = 2
 _PR_SET_NO_NEW_PRIVS = 38
 
 
@@ -181,3 +182,14 @@ def write_only_in(folders: list[str]) -> None:
     check(libc().prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
     check(libc().syscall(_LANDLOCK_RESTRICT, rules, 0))
     os.close(rules)
+
+
+def forbid_tcp() -> bool:
+    """Forbids this process and its child processes to open TCP connections. Returns False if the kernel cannot: that
+    needs Landlock of Linux 6.7."""
+    handled = (ctypes.c_uint64 * 2)(0, _LANDLOCK_CONNECT_TCP)  # rights on files, rights on the network
+    if (rules := libc().syscall(_LANDLOCK_CREATE, handled, ctypes.sizeof(handled), 0)) < 0:
+        return False
+    failed = libc().prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) or libc().syscall(_LANDLOCK_RESTRICT, rules, 0)
+    os.close(rules)
+    return not failed

@@ -5,7 +5,7 @@ All communication with other workers and the launcher goes through a ``Seat`` (`
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from torch import Tensor, nn, optim
@@ -38,6 +38,7 @@ class Worker:
         is_one_of_many = self.job.workers > 1
         self._late_reads = LateReads(seat.tell, is_on=self.rank == 0 and is_one_of_many)
         self._first_gradients = FirstGradients(seat.computes, is_on=is_one_of_many)
+        self.before_first_step: Callable[[], None] | None = None  # called once, before any parameter changes
         self.setup = seat.keeper.setup = ScriptSetup(
             self.job,
             self.rank,
@@ -129,6 +130,9 @@ class Worker:
             return False
         # This step trains on a real batch, so forget any dummy batch that another loader has yielded.
         self.loops.has_ghost = False
+        if self.before_first_step is not None:
+            self.before_first_step()
+            self.before_first_step = None
         if not void:
             self._take_gradients(index)
         if self._turns is not None and not self._turns.finish_batch(void=void):

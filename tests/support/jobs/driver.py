@@ -120,6 +120,7 @@ def run_job(
     name, what each does in a thread of its own, until the workers have left.
     """
     elsewhere = elsewhere and not parties  # parties need a run on one machine
+    options.setdefault("check_first_step", "off")  # a thread cannot be forked
     job = Job(name="test", workers=workers, servers=servers, apart=",".join(parties or ()) or None, **options)
     board_fd = Board.create(workers, servers, places=(job.places, job.server_places))
     board = Board(segment.attach(board_fd))

@@ -198,6 +198,16 @@ def test_quiet_tells_on_stderr_that_the_training_was_wrong(capsys: pytest.Captur
     assert (stream.getvalue(), capsys.readouterr().err) == ("", "warning: each worker trained alone\n")
 
 
+def test_quiet_hides_no_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    console, stream = plain(quiet=True)
+    console(Notice(1.0, "alarm", "warning: a sum"))
+    console(Notice(1.0, "compared", "first step as in one process"))
+    console(Notice(1.0, "compared", "first step not compared: a GPU"))
+    console.say("continues after step 3", "warning: damaged")
+    assert stream.getvalue() == ""
+    assert capsys.readouterr().err == "warning: a sum\nfirst step not compared: a GPU\nwarning: damaged\n"
+
+
 def test_output_and_our_lines_can_go_to_different_streams() -> None:
     ours, theirs = io.StringIO(), io.StringIO()
     screen = Screen(file=ours, width=80, highlight=False, markup=False)

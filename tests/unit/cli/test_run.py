@@ -151,7 +151,7 @@ def test_a_failing_script_is_told_of_its_command_line_where_that_is_the_cause(
 ) -> None:
     (folder / "train.py").write_text("parser.add_argument('--epochs')")
     assert run(Played(failure=failure), "train.py", *args, quiet=True) == failure.exit_code
-    err = capsys.readouterr().err
+    err = capsys.readouterr().err.partition("error: ")[2]
     assert fix in err
     assert ("fix:" in err) == bool(fix)
 
