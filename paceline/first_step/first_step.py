@@ -28,7 +28,7 @@ from paceline.engine.worker.worker import Worker
 from paceline.errors import ConfigError, warning
 from paceline.first_step.cut_off import NOT_ISOLATED, cut_off, give_up_for
 from paceline.first_step.forks import CRASHED, ScriptFork, fork, forked, give_up
-from paceline.first_step.gradients import Finding, Seen, carries, judge
+from paceline.first_step.gradients import Finding, Seen, carries, exceeds_rounding, judge
 from paceline.first_step.halves import FIRST, OTHERS, SECOND, SWAPPED, WHOLE, BatchPart, MakeBatch, batches
 from paceline.first_step.inherited import reopen_files
 from paceline.first_step.script_copy import (
@@ -39,6 +39,7 @@ from paceline.first_step.script_copy import (
     own_tables,
     read_seen,
     reads_rows,
+    reseed_generators,
     why_no_copy,
 )
 from paceline.first_step.words import Told, words_for
@@ -166,6 +167,8 @@ class FirstStep:
                 self._copy = copy
                 later = None if copy.later is None else partial(make, copy.later)
                 self._record = CopyRecorder(self._worker, self._models, copy.answer, still=copy.still, later=later)
+                if copy.part.is_reseeded:
+                    reseed_generators()
             else:
                 with open(self._fork.pipe, "wb") as answer:
                     answer.write(msgspec.msgpack.encode(result))
@@ -177,7 +180,7 @@ class FirstStep:
         copy, raises _CopyStarted instead of returning.
         """
         has_norm = any(isinstance(layer, BATCH_NORM) for model in self._models for layer in model.modules())
-        why = ""
+        job, why = self._worker.job, ""
         # Try several ways to halve the batch: some scripts need a fixed batch size, and others divide by the number of
         # labels, which may be 0 in one half.
         for options in (
@@ -196,10 +199,12 @@ class FirstStep:
             if found.kind == "unknown":
                 why = "the gradients are not finite"
                 continue
+            if found.kind == "divisor" and not (job.split_batches or job.balance):
+                found = Finding("equal")  # every worker's batch has the size by which the script divides
             if found.kind != "equal" and options.is_sorted and 0 in (seen[1].samples, seen[2].samples):
                 continue  # with a custom sample count, a half may count as 0 samples and still have a gradient
             if found.kind != "equal":
-                found = judge(*seen, _run(replace(options, samples=SWAPPED)))
+                found = _without_noise(found, seen, options)
             is_norm = False
             if found.kind == "weights" and (usual := _run_all(replace(options, is_sorted=False))) is not None:
                 found = _confirmed(found, judge(*usual))
@@ -208,7 +213,6 @@ class FirstStep:
             if found.kind == "mixes" and has_norm:
                 still = _run_all(options, still=True)
                 is_norm = still is not None and judge(*still).kind != "mixes"
-            job = self._worker.job
             told = words_for(found, is_batch_norm=is_norm, splits=job.split_batches, per_step=job.batches_per_step)
             return Result(told)
         return Result(unknown=why)
@@ -232,6 +236,20 @@ def tell_not_compared(worker: Worker, why: str, tell: Callable[[str, str], None]
         what = "the first step could not be compared with one process, as --check-first-step error demands"
         raise ConfigError(what, why=why, fix="to train without the comparison: --check-first-step warn")
     tell(f"first step not compared: {why}", "compared")
+
+
+def _without_noise(found: Finding, seen: tuple[Seen, Seen, Seen], options: BatchPart) -> Finding:
+    """Judges the gradients ``seen`` again, allowing for the noise that swapping the batch's halves shows.
+
+    Swapping also changes a loss that depends on the order of the samples. So ``found`` stands if the difference is too
+    large for rounding, and other random numbers do not change the gradient.
+    """
+    allowing = judge(*seen, _run(replace(options, samples=SWAPPED)))
+    if allowing.kind == "equal" and found.kind == "mixes" and exceeds_rounding(found, seen[0]):
+        again = _run(replace(options, is_reseeded=True))
+        if again is not None and again.gradients == seen[0].gradients:
+            return found
+    return allowing
 
 
 def _confirmed(weights: Finding, usual: Finding) -> Finding:

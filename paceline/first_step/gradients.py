@@ -43,10 +43,10 @@ class Seen(msgspec.Struct):
 class Finding:
     """How the gradient of a whole batch relates to the gradients of its two halves.
 
-    ``kind`` is "equal" (it is their mean, weighted by samples), "sum" (their sum), "weights" (a mean with other
-    weights), "mixes" (no weighted sum fits), "changes" (equal until the script changed the gradients), "writes" (the
-    script's loop sets parameters or buffers from the batch), "carries" (equal, but the next gradient depends on this
-    batch) or "unknown" (gradients are not finite).
+    ``kind`` is "equal" (it is their mean, weighted by samples), "sum" (their sum), "divisor" (their sum, divided by the
+    whole batch's size as a constant), "weights" (a mean with other weights), "mixes" (no weighted sum fits), "changes"
+    (equal until the script changed the gradients), "writes" (the script's loop sets parameters or buffers from the
+    batch), "carries" (equal, but the next gradient depends on this batch) or "unknown" (gradients are not finite).
 
     ``away``: relative difference from the mean over samples. ``shares``: the fitted weights of the two halves.
     ``names``: for "weights", Python expressions over the batch that yield these weights; otherwise names of parameters
@@ -102,9 +102,9 @@ def judge(whole: Seen, first: Seen, second: Seen, swapped: Seen | None = None) -
     (p, q), *_ = np.linalg.lstsq(np.stack([a, b], 1), w, rcond=1e-9)
     shares = float(p), float(q)
     if _norm(w - p * a - q * b) / size <= max(least, 0.01 * away):
-        # Fitted factors of 1 mean a summed loss, which is fine if the script has divided it by the batch size.
+        # Fitted factors of 1 mean a summed loss, which the script may have divided by a constant batch size.
         if max(abs(p - 1), abs(q - 1)) < 0.01:
-            return Finding("equal" if whole.is_divided else "sum", away, shares)
+            return Finding("divisor" if whole.is_divided else "sum", away, shares)
         if abs(p + q - 1) < 1e-3:
             return Finding("weights", away, shares, tuple(_with_share(first.counts, second.counts, shares[0])))
         if abs(p - q) > 1e-3 and min(p, q) > 0:  # for example, a loss that is a sum divided by max(1, number of labels)
@@ -112,6 +112,11 @@ def judge(whole: Seen, first: Seen, second: Seen, swapped: Seen | None = None) -
     left = (w - share * a - (1 - share) * b).reshape(-1, SUMS)
     ranked = sorted(zip(names, left, strict=True), key=lambda one: -_norm(one[1]))
     return Finding("mixes", away, shares, tuple(name for name, _ in ranked))
+
+
+def exceeds_rounding(found: Finding, whole: Seen) -> bool:
+    """True if a difference is too large to come from rounding, even in a badly conditioned model."""
+    return found.away > 100 * max(_LEAST, 8 * whole.rounding)
 
 
 def carries(first: Seen, second: Seen) -> bool:

@@ -31,12 +31,14 @@ class BatchPart:
     """Selects which samples of a batch a forked copy of the script gets.
 
     ``is_sorted``: True to make the halves as different as possible, False to keep the loader's order. ``is_double``:
-    True to repeat each sample of a half, for scripts that need a fixed batch size.
+    True to repeat each sample of a half, for scripts that need a fixed batch size. ``is_reseeded``: True to give the
+    script other random numbers than the other copies get.
     """
 
     samples: str = WHOLE
     is_sorted: bool = True
     is_double: bool = False
+    is_reseeded: bool = False
 
     def rows(self, ranks: Sequence[list[float]], size: int) -> list[int]:
         """Returns the indices of the selected samples, for batch size ``size``. ``ranks``: each sample's sort key."""

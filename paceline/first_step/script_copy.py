@@ -6,7 +6,9 @@ state between batches.
 
 from __future__ import annotations
 
+import gc
 import os
+import random
 import signal
 import threading
 import time
@@ -14,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NoReturn
 
 import msgspec
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import _disable_current_modes
@@ -240,6 +243,16 @@ def own_tables(worker: Worker, models: Sequence[nn.Module]) -> None:
         for parameter in exchange.parameters:
             if id(parameter) in with_rows:
                 parameter.data = parameter.detach().clone()
+
+
+def reseed_generators() -> None:
+    """Gives all random generators of Python and NumPy other seeds. torch's random values are constant in a copy."""
+    seed_all(1)
+    for item in gc.get_objects():
+        if issubclass(type(item), random.Random | np.random.RandomState):
+            item.seed(1)
+        elif issubclass(type(item), np.random.Generator):
+            item.random(1001)
 
 
 def read_seen(data: bytes) -> Seen | None:

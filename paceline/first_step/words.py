@@ -45,7 +45,7 @@ def _of_batches(found: Finding, told: Told, count: int, *, is_batch_norm: bool) 
         case "changes":
             why = "between loss.backward() and optimizer.step() the script changes the gradient of each batch alone"
             return Told(what, why, _CLIP.replace("all workers", "the step's batches"))
-        case "writes":
+        case "writes" | "divisor":
             return told
         case "carries":
             what = "the result depends on the number of workers: gradients depend on a worker's earlier batches"
@@ -71,6 +71,10 @@ def _of_workers(found: Finding, *, is_batch_norm: bool, splits: bool) -> Told:
         case "sum":
             what = "the loss is a sum over the batch, but gradients are averaged over the workers"
             return Told(what, "n workers get 1/n of the gradient of one process on all their batches", _MEAN)
+        case "divisor":
+            what = "the loss is divided by a fixed batch size, but workers get batches of other sizes"
+            why = "with --split-batches or --balance, a worker's batch does not have the loader's batch_size"
+            return Told(what, why, "divide by the size of the batch at hand: loss / len(inputs)")
         case "weights":
             halves = " to ".join(f"{100 * share / sum(found.shares):.0f}" for share in found.shares)
             why = f"the loss is a mean, but not over samples: two halves of a batch count as {halves} in it"

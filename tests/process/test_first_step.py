@@ -9,6 +9,7 @@ from tests.support.processes.runner import Runner
 SCRIPT = """
 import sys
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch.utils.data import DataLoader, TensorDataset
@@ -43,6 +44,10 @@ def loss_of(outputs, y, observed, number):
             return each.sum()
         case "sum of a batch":
             return each.sum() / 8
+        case "neighbours":
+            return each.mean() + 10 * outputs.diff(dim=0).square().mean()
+        case "noisy":
+            return (each * torch.from_numpy(noise.normal(size=len(y)))).mean()
         case "masked":
             return (each * observed).sum() / observed.sum()
         case "labelled":
@@ -65,7 +70,7 @@ def loss_of(outputs, y, observed, number):
     return each.mean()
 
 
-average, values = [0.0], torch.ones(64)
+average, values, noise = [0.0], torch.ones(64), np.random.default_rng(0)
 torch.manual_seed(0)
 model = Net()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -131,6 +136,20 @@ def test_exact_scripts_hear_nothing(kind: str, runner: Runner) -> None:
     assert [event["text"] for event in ended.events if event.get("kind") == "alarm"] == []
     told = [event["text"] for event in ended.events if event.get("kind") == "compared"]
     assert told[-1].startswith("first step as in one process, compared in ")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("kind", "said"),
+    [
+        ("sum of a batch", "the loss is divided by a fixed batch size"),
+        ("neighbours", "compares the samples of a batch"),
+        ("noisy", "first step as in one process"),
+    ],
+)
+def test_split_batches_are_compared_with_the_whole_batch(kind: str, said: str, runner: Runner) -> None:
+    ended = runner.run(SCRIPT, "--workers", "2", "--split-batches", args=[kind])
+    assert said in ended.out + ended.err
 
 
 def test_values_of_samples_stay_with_their_worker_if_samples_are_assigned_by_hash(runner: Runner) -> None:

@@ -38,8 +38,8 @@ def test_halves_count_by_their_samples() -> None:
     assert judge(seen(0.25 * A + 0.75 * B), seen(A, 1), seen(B, 3)).kind == "equal"
 
 
-def test_sum_divided_by_the_batch_size_is_a_mean() -> None:
-    assert judge(seen(A + B, is_divided=True), seen(A), seen(B)).kind == "equal"
+def test_sum_divided_by_the_batch_size_is_no_plain_sum() -> None:
+    assert judge(seen(A + B, is_divided=True), seen(A), seen(B)).kind == "divisor"
 
 
 def test_names_what_the_loss_is_a_mean_over() -> None:
