@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ast
+import csv
 import os
 import re
 import sys
@@ -9,6 +11,7 @@ import sysconfig
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from importlib.util import find_spec
 from pathlib import Path
 
 from paceline.hosts.starters.ssh_hosts import SYSTEM
@@ -19,6 +22,9 @@ _DATA_FILES = 10_000
 _INSTALLED = ("site-packages", "dist-packages")  # folders in which every file belongs to a package
 # Paths that are not copied, a tenth of the total: bytecode caches, tests of Python and torch, static libraries.
 _NEEDLESS = re.compile(r"/(__pycache__|\.git|idlelib|lib/python3[^/]*/test|torch/test|torch/bin/.*[tT]est[^/]*)$|\.a$")
+# Modules, compiled modules, the libraries that auditwheel puts beside a package (numpy.libs), and packages' metadata
+_IMPORTED = (".py", ".so", ".libs", ".dist-info", ".egg-info")
+_NAMESPACE_DEPTH = 4  # how many nested folders without __init__.py are searched for modules
 _MAPPED = "editable"  # the folder in the copy for packages installed with ``pip install -e``
 _LIBPYTHON = re.compile(r"/.*/libpython3.*")
 _GLIBC = re.compile(rb"GLIBC_2\.(\d+)")
@@ -129,7 +135,7 @@ def environment() -> Environment:
         is_standard = any(is_inside(os.path.realpath(folder), one) for one in standard)
         if not os.path.isdir(folder) or (is_standard and not is_installed):
             continue
-        for path in [folder] if is_installed else _sources(folder):
+        for path in [folder] if is_installed else importable(folder):
             files.add(path)
         packages.append(in_copy(folder))
     for name, folder in _mapped():
@@ -138,11 +144,49 @@ def environment() -> Environment:
     return Environment(list(files), in_copy(python), [*packages, _MAPPED], libraries, oldest)
 
 
-def _sources(folder: str) -> Iterator[str]:
-    """Yields only the packages and modules in a source folder (``pip install -e``, PYTHONPATH), not its other files."""
-    for path in sorted(Path(folder).iterdir()):
-        if path.suffix == ".py" or (path / "__init__.py").is_file():
-            yield str(path)
+def importable(folder: str, depth: int = _NAMESPACE_DEPTH) -> Iterator[str]:
+    """Yields the modules and packages in a folder of PYTHONPATH or ``pip install -e``, and what pip has installed there
+    (``--target``). Of a folder without ``__init__.py``, which may hold data, yields only the modules and packages."""
+    with suppress(PermissionError), os.scandir(folder) as entries:
+        for entry in sorted(entries, key=lambda entry: entry.name):
+            if entry.name.endswith(".dist-info"):
+                yield from _recorded(Path(entry.path))
+            if entry.name.endswith(_IMPORTED):
+                yield entry.path
+            elif not entry.is_dir():
+                continue
+            elif os.path.isfile(f"{entry.path}/__init__.py"):
+                yield entry.path
+            elif depth and entry.name.isidentifier() and not _is_environment(entry.path):
+                yield from importable(entry.path, depth - 1)
+
+
+def _recorded(metadata: Path) -> list[str]:
+    """Returns the files and folders beside a ``.dist-info`` folder that its file RECORD lists."""
+    with suppress(OSError), (metadata / "RECORD").open(encoding="utf-8", errors="replace", newline="") as record:
+        names = {row[0].partition("/")[0] for row in csv.reader(record) if row}
+        return [str(metadata.parent / name) for name in sorted(names - {"", ".", "..", "__pycache__"})]
+    return []
+
+
+def _is_environment(folder: str) -> bool:
+    return any(os.path.exists(f"{folder}/{name}") for name in ("pyvenv.cfg", "conda-meta"))
+
+
+def imported_packages(files: Sequence[str]) -> list[str]:
+    """Returns the packages of this Python that the files import unconditionally, except the standard library and the
+    files themselves."""
+    names = set[str]()
+    for file in files:
+        with suppress(OSError, SyntaxError, ValueError):
+            for node in ast.parse(Path(file).read_bytes()).body:
+                if isinstance(node, ast.Import):
+                    names.update(alias.name for alias in node.names)
+                elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+                    names.add(node.module)
+    own = {part.removesuffix(".py") for file in files for part in Path(file).parts}
+    packages = {name.partition(".")[0] for name in names} - own - sys.stdlib_module_names - {"__main__"}
+    return sorted(name for name in packages if find_spec(name) is not None)
 
 
 def _mapped() -> Iterator[tuple[str, str]]:

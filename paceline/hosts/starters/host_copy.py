@@ -33,14 +33,26 @@ def main() -> None:
     stream = sys.stdin.buffer
     try:
         order = json.loads(zlib.decompress(stream.read(FRAME.unpack(stream.read(FRAME.size))[0])))
-        cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-        copy = HostCopy(os.path.join(os.path.realpath(cache), "paceline", _name(order["from"])))
+        copy = HostCopy(os.path.join(private_cache(), _name(order["from"])))
         _answer(copy.compare(order))
         copy.receive(stream)
         copy.finish(order)
         _answer({"absent": [path for path in order["data"] if not copy.has(path)]})
     except (OSError, ValueError) as error:
         _answer({"error": str(error)})
+
+
+def private_cache() -> str:
+    """Creates paceline's cache folder, makes it accessible to its owner only, and returns its path."""
+    # XDG Base Directory Specification 0.8: a relative path is ignored, and new folders get mode 0700.
+    cache = os.environ.get("XDG_CACHE_HOME", "")
+    cache = os.path.realpath(cache if os.path.isabs(cache) else os.path.expanduser("~/.cache"))
+    folder = os.path.join(cache, "paceline")
+    for path in (cache, folder):
+        os.makedirs(path, 0o700, exist_ok=True)
+    if os.stat(folder).st_mode & 0o077:
+        os.chmod(folder, 0o700)
+    return folder
 
 
 def _answer(answer: dict[str, Any]) -> None:

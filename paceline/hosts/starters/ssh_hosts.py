@@ -132,6 +132,8 @@ def never_connected(rank: int, host: str, said: str) -> PacelineError:
     """Explains why worker ``rank`` has ended before it was connected. ``said``: its last output."""
     why = f"its last output: {said}" if said else ""
     fix = "check that its host can reach this machine; --interface chooses another address"
+    if "ImportError" in said or "ModuleNotFoundError" in said:
+        fix = f"install what is missing on {host}"
     return WorkersLost(f"worker {rank} on {host} has ended before it was connected", why=why, fix=fix)
 
 
@@ -168,6 +170,20 @@ def check_machine(host: str, processor: str, libc: str, needed_libc: str) -> Non
         why += "; a Python of conda-forge or uv needs less"
     if what:
         raise ConfigError(what, why=why, fix=f"install paceline on {host} yourself, and start both with torchrun")
+
+
+def has_older_libc(libc: str) -> bool:
+    """True if glibc ``libc`` is older than this machine's, for which pip has chosen the packages."""
+    return _version(libc) < _version(platform.libc_ver()[1])
+
+
+def cannot_import(host: str, said: str) -> ConfigError:
+    """Returns the error for a host that cannot import the copied packages. ``said``: Python's error output."""
+    return ConfigError(
+        f"{host} cannot import the packages that were copied from this machine",
+        why=(said.strip().splitlines() or ["Python has crashed"])[-1].strip(),
+        fix=f"install paceline on {host} yourself, and start both with torchrun",
+    )
 
 
 def _version(text: str) -> list[int]:

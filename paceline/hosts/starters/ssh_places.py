@@ -16,11 +16,12 @@ import msgspec
 
 from paceline.errors import ConfigError, HostError, warning
 from paceline.hosts.starters import host_report, ssh_hosts
-from paceline.hosts.starters.copied_files import DATA_BYTES, environment
+from paceline.hosts.starters.copied_files import DATA_BYTES, environment, imported_packages
 from paceline.hosts.starters.copies import Copied, Copies, Project
 from paceline.hosts.starters.copy_progress import CopyProgress
 from paceline.hosts.starters.ssh_hosts import SSH, HostReport
 
+_COMPILED = ("torch", "numpy", "cryptography.x509")  # dependencies whose wheels may need a newer glibc than Python
 _REPORTS_S = 60.0  # time limit for a host's report
 _AGAIN_S = 2.0  # pause before a host is tried again
 _CROWDED_S = 20.0  # how long to retry if an SSH server refuses because too many clients are logging in
@@ -100,6 +101,8 @@ def find_places(
                 if there is None:
                     what = f"{host} cannot run a copy of this machine's Python"
                     raise ConfigError(what, fix=f"ssh {host} {copy.python} --version")
+                if without_packages and ssh_hosts.has_older_libc(copy.libc):  # only then, as it takes seconds
+                    _check_imports(host, copies.python(copy), needs.files)
                 is_same = without_packages and ssh_hosts.has_script(here, there, folder)
                 python = copies.python(copy) if without_packages else [sys.executable]
                 places[host] = HostPlace(there, python, None if is_same else copy)
@@ -108,6 +111,15 @@ def find_places(
     for line in warnings:
         say(line)
     return places
+
+
+def _check_imports(host: str, python: Sequence[str], files: Sequence[str]) -> None:
+    """Imports the packages of paceline and of the script's ``files`` on a host. Raises ConfigError, HostError."""
+    program = f"import {', '.join([*_COMPILED, *imported_packages(files)])}\n"
+    done = _run(host, ssh_hosts.in_any_shell(*python, "-P", "-"), program.encode())
+    if done.returncode:
+        explain = ssh_hosts.refusal if done.returncode == ssh_hosts.FAILED else ssh_hosts.cannot_import
+        raise explain(host, done.stderr.decode(errors="replace"))
 
 
 def _told_absent(host: str, paths: Sequence[str], root: str = "/") -> str:

@@ -5,15 +5,17 @@ from __future__ import annotations
 import io
 import json
 import os
+import platform
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from paceline.hosts.starters.copied_files import CopiedFiles, in_copy, small
+from paceline.hosts.starters.copied_files import CopiedFiles, importable, imported_packages, in_copy, small
 from paceline.hosts.starters.copies import Sender, pieces
 from paceline.hosts.starters.copy_progress import CopyProgress
-from paceline.hosts.starters.host_copy import HostCopy
+from paceline.hosts.starters.host_copy import HostCopy, private_cache
+from paceline.hosts.starters.ssh_hosts import has_older_libc, never_connected
 
 
 class Machine:
@@ -164,3 +166,39 @@ def test_what_follows_a_copy_begins_on_an_empty_line(monkeypatch: pytest.MonkeyP
             if error:
                 raise OSError(error)
         assert terminal.getvalue().endswith(b"\r\x1b[2K")
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_only_the_owner_can_enter_the_copies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exists: bool) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_CACHE_HOME", "relative")
+    folder = tmp_path / ".cache" / "paceline"
+    if exists:
+        folder.mkdir(parents=True)
+        folder.chmod(0o755)
+    assert private_cache() == str(folder)
+    assert folder.stat().st_mode & 0o777 == 0o700
+
+
+def test_a_folder_of_pythonpath_is_copied_with_all_packages_and_without_data(machine: Machine) -> None:
+    needed = ["plain/__init__.py", "plain/words.txt", "no_init/deep/models.py", "fast.abi3.so", "numpy.libs/blas.so.3"]
+    needed += ["a-1.dist-info/RECORD", "b.egg-info/PKG-INFO", "nvidia/lib/libcublas.so.12"]
+    for name in [*needed, "data/rows.csv", "no_init/rows.csv", "venv/pyvenv.cfg", "venv/lib/x.py", ".hidden/x.py"]:
+        machine.write(name, "")
+    machine.write("a-1.dist-info/RECORD", "nvidia/lib/libcublas.so.12,,\n../../bin/tool,,\n")
+    files = CopiedFiles()
+    for path in importable(str(machine.here)):
+        files.add(path)
+    assert sorted(os.path.relpath(file.path, machine.here) for file in files) == sorted(needed)
+
+
+def test_a_host_with_an_older_glibc_must_import_the_packages_that_the_script_needs(machine: Machine) -> None:
+    assert has_older_libc("2.9")
+    assert not has_older_libc(platform.libc_ver()[1])
+    text = "import os, numpy.random, model, not_installed\nfrom torch import nn\nif os.name:\n    import yaml\n"
+    files = [machine.write("train.py", text), machine.write("model.py", "import msgspec\nfrom . import rich\n")]
+    assert imported_packages([*map(str, files)]) == ["msgspec", "numpy", "torch"]
+
+
+def test_a_failed_import_is_not_blamed_on_the_network() -> None:
+    assert never_connected(1, "node7", "ImportError: libgomp.so.1").fix == "install what is missing on node7"
