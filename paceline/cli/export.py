@@ -22,8 +22,9 @@ from typing import Any
 from paceline.cli.options import TRUTHS, Flags, RunOptions, flag, resolve, variable, whole_number
 from paceline.cli.script import chosen
 from paceline.config import OLD_OPTION, Job
-from paceline.engine.process.program import Script
+from paceline.engine.process.program import MODULE, Script
 from paceline.errors import UsageError
+from paceline.hosts.starters.percent_encoded import entrypoint
 from paceline.network.job_key import FILE_VARIABLE, KEY_BYTES, VARIABLE
 
 KINDS = ("trainjob", "rayjob")
@@ -112,6 +113,7 @@ def slurm(job: Job, command: Sequence[str], given: Sequence[str], nodes: int) ->
     ranks, apart = job.processes // nodes, _server_only_nodes(job)
     processes = f"$((SLURM_NODEID < {apart} ? {_processes_for_servers(job)} : {ranks}))" if apart else str(ranks)
     options = "".join(f"export {name}={bash_word(value)}\n" for name, value in _environment(job, given).items())
+    words = " ".join(map(bash_word, _for_torchrun(command)))
     gpus = f"\n#SBATCH --gpus-per-node={job.gpus_of(ranks)}" if job.gpus else ""
     return f"""#!/bin/bash
 #SBATCH --job-name={name_of(job.name)}
@@ -145,7 +147,7 @@ export TORCH_ELASTIC_SHUTDOWN_TIMEOUT={_SAVES_S - 10}
 # SLURM 22.05 to 23.02 give srun only one core of a node without --cpus-per-task.
 srun --kill-on-bad-exit=1 --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c 'exec torchrun \\
   --nnodes "$SLURM_NNODES" --node-rank "$SLURM_NODEID" --master-addr "$MASTER_ADDR" --master-port "$MASTER_PORT" \\
-  --nproc-per-node {processes} --max-restarts {job.restarts} "$@"' torchrun {" ".join(map(bash_word, command))}
+  --nproc-per-node {processes} --max-restarts {job.restarts} "$@"' torchrun {words}
 """
 
 
@@ -163,7 +165,8 @@ fi
 _RESTARTS = f"""Kubernetes replaces a lost pod and restarts containers that fail. The run continues from the newest
 # checkpoint in {_RUNS}, of which the first two pods have a copy each. The job fails at the 6th restart, counted over
 # all containers. For more restarts, set backoffLimit in the runtime torch-distributed.
-# A pod that is terminated saves a checkpoint. It is killed after 30 s, which is too short for a large model."""
+# A pod that is terminated saves a checkpoint. It is killed after 30 s, which is too short for a large model.
+# For more time, set terminationGracePeriodSeconds beside volumes (Trainer 2.3), and TORCH_ELASTIC_SHUTDOWN_TIMEOUT."""
 
 # The part of a TrainJob manifest that mounts volumes. It uses the fields of Kubeflow Trainer 2.2 and 2.3; earlier
 # versions have ``podTemplateOverrides`` instead.
@@ -203,7 +206,9 @@ def train_job(job: Job, command: Sequence[str], given: Sequence[str], nodes: int
         what = f"each node has {has}, but one needs {_processes_for_servers(job)} for its servers"
         raise UsageError(what, options={"kind": "rayjob"})
     resumes = {"PACELINE_RESUME": "last", variable("run_dir"): f"{_RUNS}/{name_of(job.name)}"}
-    variables = [{"name": name, "value": value} for name, value in (resumes | _environment(job, given)).items()]
+    values = resumes | _environment(job, given)
+    variables = [{"name": name, "value": _escape_dollars(value)} for name, value in values.items()]
+    words = [*_POD, "torchrun", "--max-restarts", str(job.restarts), *_for_torchrun(command)]
     comment = _RESTARTS
     if "run_dir" in given and not job.run_dir.is_relative_to(_RUNS):
         comment += f"\n# PACELINE_RUN_DIR is outside of {_RUNS}: mount a volume there, or a restart loses the run."
@@ -217,7 +222,7 @@ spec:
     name: torch-distributed
   trainer:
     image: {quoted(image)}
-    command: {quoted([*_POD, "torchrun", "--max-restarts", str(job.restarts), *command])}
+    command: {quoted([*map(_escape_dollars, words)])}
     numNodes: {nodes + _server_only_nodes(job)}
     numProcPerNode: {ranks}
     env: {quoted([*variables, *_key_variable(job)])}
@@ -259,7 +264,7 @@ kind: RayJob
 metadata:
   name: {quoted(name_of(job.name))}
 spec:
-  entrypoint: {quoted(shlex.join(entry))}
+  entrypoint: {quoted(entrypoint(entry))}
   shutdownAfterJobFinishes: true
   rayClusterSpec:{ray}
     headGroupSpec:
@@ -271,6 +276,19 @@ spec:
       maxReplicas: {pods}
       rayStartParams: {{num-cpus: "{cpus}"}}{worker}
 """
+
+
+def _for_torchrun(command: Sequence[str]) -> list[str]:
+    """Returns the words with which torchrun starts a script or module with exactly these arguments."""
+    words = [*map(_escape_dollars, command)]
+    # Without "--", torchrun refuses a script's flag that abbreviates several of its own, such as --n or --log.
+    return [MODULE, "--", *words[1:]] if words[0] == MODULE else ["--", *words]
+
+
+def _escape_dollars(text: str) -> str:
+    """Doubles each ``$``. Kubernetes (core/v1 Container: command, env) replaces ``$(NAME)``, torchrun 2.13 replaces
+    ``$local_rank``, and both turn ``$$`` into ``$``."""
+    return text.replace("$", "$$")
 
 
 def bash_word(text: str) -> str:

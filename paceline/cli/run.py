@@ -120,7 +120,8 @@ def require_local(job: Job, command: str) -> None:
 
 
 def torchrun_command(job: Job, program: Script) -> str:
-    return shlex.join(["torchrun", "--nproc-per-node", str(job.processes), str(program.path), *program.args])
+    words = [word.replace("$", "$$") for word in (str(program.path), *program.args)]  # torchrun turns $$ into $
+    return shlex.join(["torchrun", "--nproc-per-node", str(job.processes), *words])
 
 
 def train_on_hosts(

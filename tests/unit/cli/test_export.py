@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -13,6 +14,8 @@ from typing import Any
 
 import pytest
 import yaml
+from torch.distributed.elastic.utils.api import macros
+from torch.distributed.run import parse_args
 
 from paceline.cli.main import answer
 from paceline.network.job_key import job_key
@@ -74,7 +77,7 @@ def test_a_batch_script_starts_torchrun_on_every_node(folder: Path, capsys: pyte
     for rank, (arguments, environment) in enumerate(submitted(folder, script)):
         told = f"--nnodes 2 --node-rank {rank} --master-addr node7 --master-port 24567 --nproc-per-node 3"
         assert arguments[:10] == told.split()
-        assert arguments[10:] == ["--max-restarts", "3", "train.py", "--name", "two words; $HOME 'q'"]
+        assert arguments[10:] == ["--max-restarts", "3", "--", "train.py", "--name", "two words; $$HOME 'q'"]
         del environment["PACELINE_JOB_KEY"]
         assert environment == {"PACELINE_PACE": "bounded:4", "PACELINE_STALENESS_DAMPING": "1"}
 
@@ -142,7 +145,15 @@ def test_a_train_job_has_what_kubeflow_asks_for(folder: Path, capsys: pytest.Cap
     trainer = job["spec"]["trainer"]
     assert (trainer["image"], trainer["numNodes"], trainer["numProcPerNode"]) == ("me/train:1", 2, 4)
     assert trainer["command"][:3] == ["python3", "-m", "paceline.hosts.starters.pod"]
-    assert trainer["command"][3:] == ["torchrun", "--max-restarts", "3", "/app/my train.py", "--text", 'a: "b"\n- é #']
+    assert trainer["command"][3:] == [
+        "torchrun",
+        "--max-restarts",
+        "3",
+        "--",
+        "/app/my train.py",
+        "--text",
+        'a: "b"\n- é #',
+    ]
     resume, run_dir, epochs, key = trainer["env"]
     assert resume == {"name": "PACELINE_RESUME", "value": "last"}
     assert run_dir == {"name": "PACELINE_RUN_DIR", "value": "/runs/my-train"}
@@ -248,7 +259,7 @@ def test_what_cannot_be_meant_is_refused(
 def test_a_module_is_run_by_its_name(capsys: pytest.CaptureFixture[str]) -> None:
     job = manifest(capsys, "-m", "project.train", "--lr", "1")
     assert job["metadata"]["name"] == "train"
-    assert job["spec"]["trainer"]["command"][-4:] == ["-m", "project.train", "--lr", "1"]
+    assert job["spec"]["trainer"]["command"][-5:] == ["-m", "--", "project.train", "--lr", "1"]
 
 
 def test_flower_app_has_the_script_and_how_to_run_it(folder: Path) -> None:
@@ -310,3 +321,35 @@ def test_every_argument_arrives_and_no_control_character_stands_in_the_file(
     text = (folder / "train-flower" / "pyproject.toml").read_text(encoding="utf-8")
     assert shlex.split(tomllib.loads(text)["tool"]["flwr"]["app"]["config"]["arguments"]) == [argument]
     assert all(each.isprintable() for each in text.splitlines())
+
+
+WORDS = ["--n", "--", "--log=$local_rank", "$$", "$(PACELINE_RESUME)", "a|b", "$HOME x", "(3,4)", "", "5%20", "\\'`é"]
+
+
+def in_container(text: str) -> str:
+    """Applies the rule of Kubernetes: ``$$`` becomes ``$``, and ``$(NAME)`` a variable's value."""
+    return re.sub(r"\$\$|\$\(\w+\)", lambda found: "$" if found[0] == "$$" else "a value", text)
+
+
+@pytest.mark.parametrize("script", [["train.py"], ["-m", "json.tool"]])
+def test_arguments_pass_kubernetes_and_torchrun_unchanged(
+    folder: Path, capsys: pytest.CaptureFixture[str], script: list[str]
+) -> None:
+    trainer = manifest(capsys, "--run-dir", "/runs/$$", *script, *WORDS)["spec"]["trainer"]
+    assert in_container(trainer["env"][1]["value"]) == "/runs/$$"
+    of_slurm = submitted(folder, exported(capsys, "slurm", "--nodes", "2", *script, *WORDS))[0][0]
+    for words in (of_slurm, [*map(in_container, trainer["command"][4:])]):
+        parsed = parse_args(words)
+        assert (parsed.module, parsed.training_script) == (len(script) == 2, script[-1])
+        assert macros.substitute(parsed.training_script_args, "0") == WORDS
+
+
+@pytest.mark.parametrize("join", [shlex.join, subprocess.list2cmdline], ids=["new Ray", "old Ray"])
+def test_arguments_pass_kubernetes_and_ray_unchanged(
+    folder: Path, capsys: pytest.CaptureFixture[str], join: Any
+) -> None:
+    (folder / "bin" / "torchrun").rename(folder / "bin" / "paceline")  # prints its arguments
+    entry = in_container(manifest(capsys, "--kind", "rayjob", "train.py", *WORDS)["spec"]["entrypoint"])
+    path = f"{folder / 'bin'}:{Path(sys.executable).parent}"
+    out = subprocess.check_output(["/bin/sh", "-c", join(shlex.split(entry))], env={"PATH": path})
+    assert json.loads(out)[0][-len(WORDS) :] == WORDS
