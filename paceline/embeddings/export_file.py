@@ -35,6 +35,7 @@ from paceline.embeddings.row_records import TableHead, damaged, decode_records, 
 from paceline.embeddings.table_spec import Array, TableSpec
 from paceline.engine.checkpoint.safetensors import DTYPES, Tensor
 from paceline.errors import ConfigError, HostError
+from paceline.memory.system_calls import allocate
 
 FORMAT = 1
 METADATA_KEY = "paceline"
@@ -180,7 +181,7 @@ class _ExportWriter:
         (dtype, entries), start = index_layout(rows), self._file.tell()
         size_bytes = entries * DTYPES[dtype][1]
         self._file.flush()
-        os.posix_fallocate(self._file.fileno(), start, size_bytes)  # else a full disk kills the process by SIGBUS
+        allocate(self._file.fileno(), start, size_bytes)  # else a full disk kills the process by SIGBUS
         memory = mmap.mmap(self._file.fileno(), start + size_bytes)
         ids, index = np.frombuffer(memory, np.int64, rows, ids_start), np.frombuffer(memory, dtype, entries, start)
         for first in range(0, rows, _PIECE_IDS):

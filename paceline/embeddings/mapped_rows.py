@@ -48,7 +48,8 @@ class MappedExport:
         # Turns off the kernel's read-ahead for the tables, whose rows are read at random. The dense tensors at the
         # start of the file keep it.
         dense_bytes = sum(memoryview(tensor.data).nbytes for tensor in self.dense.values())
-        memory.madvise(mmap.MADV_RANDOM, dense_bytes // mmap.PAGESIZE * mmap.PAGESIZE)
+        if hasattr(mmap, "MADV_RANDOM"):  # not available on Windows
+            memory.madvise(mmap.MADV_RANDOM, dense_bytes // mmap.PAGESIZE * mmap.PAGESIZE)
 
 
 class MappedRows:
@@ -134,7 +135,7 @@ def copy_of(tensor: safetensors.Tensor) -> Tensor:
 
 def _mapped(path: Path) -> mmap.mmap:
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # O_NONBLOCK: opening a named pipe would block
+        descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0))  # else a named pipe would block
     except OSError as error:
         raise ConfigError(f"cannot open {path}: {error.strerror}") from None
     try:

@@ -6,6 +6,7 @@ import mmap
 import os
 import tempfile
 import weakref
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -36,11 +37,11 @@ class GrowingFile:
                 with tempfile.TemporaryFile(dir=self._folder) as file:
                     self._descriptor = os.dup(file.fileno())
             else:
-                self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
+                self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o600)
         except OSError as error:
             raise HostError(
                 f"a file for an Embedding's rows cannot be opened in {self._folder}: {error.strerror}",
-                fix="make sure that the folder is writable and has free space",
+                fix="make sure that the folder is writable and has free space, or set TMPDIR to another one",
             ) from None
         weakref.finalize(self, os.close, self._descriptor)
         self.data: Array = np.zeros(0, np.uint8)
@@ -56,22 +57,27 @@ class GrowingFile:
 
     def read_ahead(self, start: int, stop: int) -> None:
         """Makes the kernel read the bytes ``[start, stop)`` from the disk, without waiting for them."""
+        if not hasattr(os, "posix_fadvise"):  # macOS, Windows
+            return
         for first in range(start, stop, _READ_AHEAD_BYTES):
             os.posix_fadvise(self._descriptor, first, min(_READ_AHEAD_BYTES, stop - first), os.POSIX_FADV_WILLNEED)
 
     def drop_from_memory(self) -> None:
         self._memory.flush()
-        self._memory.madvise(mmap.MADV_DONTNEED)
-        os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        if hasattr(os, "posix_fadvise"):
+            self._memory.madvise(mmap.MADV_DONTNEED)
+            os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def _map(self, size_bytes: int) -> None:
         before = os.fstat(self._descriptor).st_size
         try:
             self._memory = map_file(self._descriptor, size_bytes, self._folder)
         except HostError as error:
-            os.ftruncate(self._descriptor, before)  # a failed reservation may have taken all free space
+            with suppress(OSError):  # Windows cannot shorten a mapped file
+                os.ftruncate(self._descriptor, before)  # a failed reservation may have taken all free space
             raise HostError(error.what, fix="free some space there, or set TMPDIR to a larger disk") from None
-        self._memory.madvise(mmap.MADV_RANDOM)  # no read-ahead: a lookup needs only the page of its row
+        if hasattr(mmap, "MADV_RANDOM"):  # not available on Windows
+            self._memory.madvise(mmap.MADV_RANDOM)  # no read-ahead: a lookup needs only the page of its row
         self.data = np.frombuffer(self._memory, np.uint8)
 
 

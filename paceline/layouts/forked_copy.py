@@ -21,7 +21,6 @@ from paceline.engine.process.activity import activity
 from paceline.engine.process.loader_processes import end_with
 from paceline.errors import ConfigError
 from paceline.memory.channel import Closed
-from paceline.memory.system_calls import pidfd_open
 
 _PROC = Path("/proc")
 _LIBGOMP = re.compile(r"/.*/libgomp[-.].*so[.\d]*$", re.MULTILINE)  # finds libgomp's path in /proc/self/maps
@@ -86,11 +85,10 @@ def aside(work: Callable[[], T], idle_s: float = IDLE_S) -> T:
 
 def fork(work: Callable[[], object]) -> int:
     """Forks a process that only runs ``work``, and returns its PID. The forked process ends with this process."""
-    threads, numbers, parent = threads_after_fork(), random.getstate(), pidfd_open(os.getpid())
+    threads, numbers, parent = threads_after_fork(), random.getstate(), os.getpid()
     sys.stdout.flush()
     sys.stderr.flush()
     if pid := os.fork():
-        os.close(parent)
         return pid
     try:
         end_with(parent)

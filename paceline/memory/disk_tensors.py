@@ -9,7 +9,6 @@ import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -36,7 +35,8 @@ def empty(shape: torch.Size, dtype: torch.dtype) -> Tensor:
 def folder_on_disk() -> str:
     """Returns the folder for temporary files that may be larger than memory."""
     # /tmp is in memory on some systems, /var/tmp is not
-    return tempfile.gettempdir() if os.environ.get("TMPDIR") or not Path("/var/tmp").is_dir() else "/var/tmp"
+    is_usable = os.access("/var/tmp", os.W_OK | os.X_OK)  # a container's root file system may be read-only
+    return "/var/tmp" if is_usable and not os.environ.get("TMPDIR") else tempfile.gettempdir()
 
 
 def moved(tensor: Tensor) -> Tensor:

@@ -16,7 +16,7 @@ from typing import TypeAlias
 
 from paceline.errors import HostError
 from paceline.memory.machine_limits import available_bytes
-from paceline.memory.system_calls import last_error, libc, memfd_create, seal_size
+from paceline.memory.system_calls import allocate, last_error, libc, memfd_create, seal_size
 
 # Parts of shared memory that hold one area per worker, each as (start, bytes per area, number of areas). A worker's
 # area is allocated when the worker starts. With 0 areas, pages are allocated only when they are written.
@@ -132,7 +132,7 @@ def map_file(descriptor: int, size_bytes: int, folder: str | Path) -> mmap.mmap:
     """Maps the whole file, after making it at least ``size_bytes`` long. Reserves the space: a write to a full disk
     would end the process by SIGBUS. Errors name ``folder``. Raises HostError."""
     try:
-        os.posix_fallocate(descriptor, 0, size_bytes)
+        allocate(descriptor, 0, size_bytes)
     except OSError as error:
         raise HostError(
             f"{folder} has no room for a file of {_mb(size_bytes)}: {error.strerror}",

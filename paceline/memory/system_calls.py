@@ -62,6 +62,20 @@ def reserve(file: int, start: int, size_bytes: int) -> None:
     check(libc().fallocate(file, _FALLOC_FL_KEEP_SIZE, start, size_bytes))
 
 
+def allocate(file: int, start: int, size_bytes: int) -> None:
+    """Allocates disk space for a range of a file without holes, and extends the file if needed. Raises OSError."""
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(file, start, size_bytes)
+        return
+    position = os.lseek(file, 0, os.SEEK_CUR)  # macOS and Windows: appends zeros
+    try:
+        left_bytes = start + size_bytes - os.lseek(file, 0, os.SEEK_END)
+        while left_bytes > 0:
+            left_bytes -= os.write(file, bytes(min(left_bytes, 1 << 20)))
+    finally:
+        os.lseek(file, position, os.SEEK_SET)
+
+
 def pidfd_open(pid: int) -> int:
     """Returns a descriptor of the process, which becomes readable when the process ends."""
     if hasattr(os, "pidfd_open"):

@@ -56,18 +56,48 @@ for name in ("plain", "three"):
 
 # What only Linux has, and paceline must not ask for until processes are to be started.
 ELSEWHERE = """
+import ctypes
+import mmap
 import os
+import select
+import signal
+import socket
 import sys
 
+import numpy.random
 import psutil
 import torch
 
 torch.optim.SGD([torch.zeros(1)])  # imports the rest of torch, which like psutil must know the true platform
 sys.platform = "darwin"
-for name in ("memfd_create", "pidfd_open", "posix_fallocate", "sched_getaffinity", "eventfd", "pipe2"):
-    if hasattr(os, name):
-        delattr(os, name)
-sys.modules["fcntl"] = sys.modules["termios"] = None
+MISSING = {  # on Windows; macOS lacks some of them
+    os: "memfd_create pidfd_open posix_fallocate posix_fadvise sched_getaffinity eventfd pipe2 fork register_at_fork "
+    "pread pwrite uname getuid geteuid statvfs getloadavg sysconf fdatasync killpg O_PATH O_CLOEXEC O_NONBLOCK "
+    "O_DIRECTORY O_NOFOLLOW",
+    mmap: "MADV_RANDOM MADV_DONTNEED MADV_HUGEPAGE MAP_PRIVATE MAP_SHARED MAP_ANONYMOUS PROT_READ PROT_WRITE",
+    signal: "SIGUSR1 SIGUSR2 SIGHUP SIGKILL SIGALRM SIGCHLD SIGTSTP SIGCONT SIGSTOP SIGPIPE SIGIO pthread_sigmask",
+    socket: "AF_UNIX SO_PEERCRED MSG_CMSG_CLOEXEC MSG_DONTWAIT MSG_NOSIGNAL SCM_RIGHTS TCP_USER_TIMEOUT",
+    select: "poll epoll POLLIN",
+}
+for module, names in MISSING.items():
+    for name in names.split():
+        vars(module).pop(name, None)
+sys.modules.update(fcntl=None, termios=None, resource=None)
+load = ctypes.CDLL
+ctypes.CDLL = lambda name, **options: load(name or "Linux's C library", **options)
+"""
+
+EMBEDDING = """
+table, ids = paceline.Embedding(4), torch.arange(5000)  # so many that the files grow
+optimizer = torch.optim.SGD(table.parameters(), lr=1.0)
+table, optimizer = run.wrap(table, optimizer)
+before = table(ids)
+before.sum().backward()
+optimizer.step()
+assert torch.allclose(table(ids), before - 1)
+table.load_state_dict(table.state_dict())
+paceline.export_model(table, "rows.safetensors")
+assert torch.equal(paceline.open_model(paceline.Embedding(4), "rows.safetensors")(ids), table(ids))
 """
 
 LOOKING = """
@@ -105,7 +135,7 @@ def test_the_three_lines_change_no_bit_of_a_script_that_runs_alone(runner: Runne
 @pytest.mark.no_fork_server
 @pytest.mark.slow
 def test_a_script_alone_needs_no_linux_and_makes_a_directory_only_when_asked(runner: Runner) -> None:
-    ended = runner.python(str(runner.write("train.py", ELSEWHERE + SCRIPT + LOOKING)), "ours.safetensors")
+    ended = runner.python(str(runner.write("train.py", ELSEWHERE + SCRIPT + LOOKING + EMBEDDING)), "ours.safetensors")
     assert ended.code == 0, ended.err
     assert "several workers need Linux; this is darwin" in ended.out
 

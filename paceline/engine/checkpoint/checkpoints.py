@@ -115,7 +115,7 @@ class Checkpoints:
         if self.load(folder).step != step:
             raise ConfigError(f"the copy of the checkpoint of step {step} is of another step")
         for path in (*folder.iterdir(), folder):
-            _sync(path, os.O_RDONLY)
+            _sync(path)
         for name in beside:
             if (folder / name).exists():
                 os.rename(folder / name, self.directory.parent / name)
@@ -344,9 +344,9 @@ def _write_file(path: Path, pieces: Iterable[memoryview]) -> _CheckpointFile:
     return _CheckpointFile(size_bytes, digest.hexdigest())
 
 
-def _sync(path: Path, flags: int = os.O_RDONLY | os.O_DIRECTORY) -> None:
+def _sync(path: Path) -> None:
     """Calls ``fsync`` on a folder or a file. Raises OSError."""
-    descriptor = os.open(path, flags | os.O_CLOEXEC)
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
     except OSError as error:

@@ -8,16 +8,21 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import wait
 from typing import Any
 
+import psutil
 from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import DataLoader, _MultiProcessingDataLoaderIter
 
 from paceline.memory.system_calls import pidfd_open
+
+_POLL_S = 0.2
 
 
 def keep_loaders() -> None:
@@ -42,24 +47,35 @@ def _begin(given: Callable[[int], None] | None, worker: int, number: int) -> Non
     handler instead of SIG_IGN, which programs started by the data set would inherit.
     """
     signal.signal(signal.SIGTERM, lambda *_: None)
-    try:  # exit when the training process does; torch's watchdog misses a death during this function
-        end_with(pidfd_open(worker))
-    except ProcessLookupError:
-        os._exit(1)
+    end_with(worker)  # torch's watchdog misses a death during this function
     if given is not None:
         given(number)
 
 
-def end_with(process: int) -> None:
-    """Exits this process when the process with the pidfd ``process`` ends. PR_SET_PDEATHSIG is unsuitable: it fires
-    when the forking thread ends, and a script may train each epoch in a new thread.
+def end_with(pid: int) -> None:
+    """Exits this process when process ``pid`` ends. PR_SET_PDEATHSIG is unsuitable: it fires when the forking thread
+    ends, and a script may train each epoch in a new thread.
     """
+    await_end: Callable[[], object]
+    try:
+        await_end = partial(wait, [pidfd_open(pid)])
+    except ProcessLookupError:
+        os._exit(1)
+    except OSError:  # Linux before 5.3, or a sandbox that refuses the call
+        await_end = partial(_poll_until_end, pid)
 
     def watch() -> None:
-        wait([process])
+        await_end()
         os._exit(1)
 
     threading.Thread(target=watch, daemon=True).start()
+
+
+def _poll_until_end(pid: int) -> None:
+    with suppress(psutil.NoSuchProcess):
+        process = psutil.Process(pid)
+        while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+            time.sleep(_POLL_S)
 
 
 def _end(iterator: weakref.ref[Any], process: Any) -> None:

@@ -14,7 +14,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-SENT_BEFORE_THE_END = (signal.SIGUSR1, signal.SIGUSR2)  # signals that SLURM can send shortly before it kills a job
+# Signals that SLURM can send shortly before it kills a job. Windows has neither.
+SENT_BEFORE_THE_END = (signal.SIGUSR1, signal.SIGUSR2) if hasattr(signal, "SIGUSR1") else ()
 
 _ALONE_S = 3.0  # seconds to wait after a SIGTERM to see if the whole run is stopping; if not, the worker exits
 
