@@ -3,6 +3,7 @@ and from any machine that takes part in the run."""
 
 from __future__ import annotations
 
+import shlex
 import signal
 import sys
 import time
@@ -101,5 +102,8 @@ def _join_again(run: RunFiles) -> bool:
             if goes_on(directory):
                 return True
             time.sleep(_LOOK_S)
-        raise HostError(f"this machine cannot join run {directory.name!r} again", fix=f"tail {folder / 'hand.log'}")
+        raise HostError(
+            f"this machine cannot join run {directory.name!r} again",
+            fix=f"tail {shlex.quote(str(folder / 'hand.log'))}",
+        )
     return False

@@ -138,11 +138,13 @@ def _checkpoint(found: RunFiles) -> Loaded:
         raise still_running(found.directory)
     if goes_on(found.directory):
         why = f"{found.coordinator} coordinates it, and this machine takes part"
-        raise UsageError(f"run {found.name!r} is still running", why=why, fix=f"paceline stop {found.directory}")
+        raise UsageError(
+            f"run {found.name!r} is still running", why=why, fix=f"paceline stop {shlex.quote(str(found.directory))}"
+        )
     checkpoints = Checkpoints(found.directory)
     if not checkpoints.paths():
         raise _nothing_saved(found)
-    return checkpoints.load()
+    return checkpoints.load_documents()
 
 
 def _nothing_saved(found: RunFiles) -> PacelineError:
@@ -156,11 +158,13 @@ def _nothing_saved(found: RunFiles) -> PacelineError:
             why = "the run ended before a checkpoint was saved: see --checkpoint-every"
         fix = f"start the run anew: {shlex.join(['paceline', 'run', '--config', path])}"
         if other is not None:
-            fix += f"; or continue an older one: paceline resume {other.directory}"
+            fix += f"; or continue an older one: paceline resume {shlex.quote(str(other.directory))}"
         return ConfigError(f"there is no checkpoint in {found.directory}", why=why, fix=fix)
     what = f"run {found.name!r} is done and has no checkpoint to continue from"
     if other is not None:
-        return UsageError(what, why=f"run {other.name!r} has one", fix=f"paceline resume {other.directory}")
+        return UsageError(
+            what, why=f"run {other.name!r} has one", fix=f"paceline resume {shlex.quote(str(other.directory))}"
+        )
     why = "the checkpoints of a run that is done are deleted, unless --keep or --checkpoint-every is given"
     option = ["--keep", "1"]
     if found.steps and found.summary is not None and found.summary.seconds < FIRST_S:

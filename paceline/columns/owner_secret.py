@@ -7,6 +7,7 @@ from __future__ import annotations
 import hashlib
 import os
 import secrets
+import shlex
 from contextlib import suppress
 from pathlib import Path
 
@@ -38,7 +39,7 @@ def own_secret(folder: Path) -> bytes:
         raise ConfigError(
             f"{path} has {len(found)} bytes, not {_BYTES}",
             why="it is damaged",
-            fix=f"rm {path}   (runs that are not over cannot be resumed then)",
+            fix=f"rm {shlex.quote(str(path))}   # runs that are not over cannot be resumed then",
         )
     return found
 

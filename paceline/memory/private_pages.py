@@ -96,8 +96,10 @@ def are_possible() -> bool:
     """True if copy-on-write mappings show other processes' writes on this system, and written pages can be detected.
     Sandboxes with their own kernel may lack either feature."""
     size = 2 * _PAGE
-    fd = segment.create("a trial", size)
+    fd = segment.create("a trial", segment.HUGE_PAGE)
     try:
+        if _takes_huge_pages_for_written(fd):
+            return False
         pages = PrivatePages(fd, (0, size))
         pages.memory[_PAGE] = pages.memory[0] + 1
         os.pwrite(fd, bytes([7]) * size, 0)
@@ -110,3 +112,10 @@ def are_possible() -> bool:
         return False
     finally:
         os.close(fd)
+
+
+def _takes_huge_pages_for_written(fd: int) -> bool:
+    """True if pagemap reports a shared huge page as written, as Linux did before commit 3f9f022e (July 2024)."""
+    segment.enlarge(segment.attach(fd), [(0, segment.HUGE_PAGE)])
+    pages = PrivatePages(fd, (0, segment.HUGE_PAGE))
+    return pages.memory[0] == 0 and bool(pages.written())  # the read maps the page

@@ -11,6 +11,7 @@ import base64
 import binascii
 import os
 import secrets
+import shlex
 import stat
 from collections.abc import Mapping
 from pathlib import Path
@@ -116,14 +117,14 @@ def _check(path: str | Path, found: os.stat_result) -> None:
         raise ConfigError(
             f"the job key's file {path} belongs to user {found.st_uid}; it must belong to user {os.geteuid()}",
             why="the file's owner can read and replace the key",
-            fix=f"make a copy of your own: install -m 600 {path} COPY",
+            fix=f"make a copy of your own: install -m 600 {shlex.quote(str(path))} COPY",
         )
     mode = stat.S_IMODE(found.st_mode)
     if mode & 0o177:
         raise ConfigError(
             f"the job key's file {path} has mode {mode:04o}; it must be 0600",
             why="others could read the key, and with it join the job",
-            fix=f"chmod 600 {path}",
+            fix=f"chmod 600 {shlex.quote(str(path))}",
         )
 
 

@@ -24,6 +24,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
+from urllib.parse import quote
 
 import msgspec
 
@@ -180,12 +181,12 @@ def _readable(descriptors: Sequence[int], timeout_s: float | None = None) -> lis
 
 
 def delete_abandoned_rows(parent: Path) -> None:
-    """Deletes row folders that earlier runs left behind after a kill or a power failure."""
-    for old in parent.glob(f"{_PREFIX}*"):
+    """Deletes row folders that earlier runs on this host left behind after a kill or a power failure."""
+    for old in parent.glob(f"{_prefix()}*"):
         with suppress(OSError):
             status = old.lstat()
             if status.st_uid == os.geteuid() and stat.S_ISDIR(status.st_mode):
-                with (old / "lock").open("rb") as lock:
+                with (old / "lock").open("r+b") as lock:  # on NFS, LOCK_EX needs write access (flock(2))
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     shutil.rmtree(old)
 
@@ -193,7 +194,14 @@ def delete_abandoned_rows(parent: Path) -> None:
 def _new_folder(parent: Path) -> Path:
     """Makes a folder that is locked while this process lives."""
     delete_abandoned_rows(parent)
-    folder = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
-    fcntl.flock(os.open(folder / "new", os.O_CREAT | os.O_RDWR, 0o600), fcntl.LOCK_EX)
-    (folder / "new").rename(folder / "lock")
+    folder = Path(tempfile.mkdtemp(prefix=_prefix(), dir=parent))
+    lock = os.open(folder / "new", os.O_CREAT | os.O_RDWR, 0o600)
+    with suppress(OSError):  # Lustre may have no locks (noflock); no other run deletes the folder then
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        (folder / "new").rename(folder / "lock")
     return folder
+
+
+def _prefix() -> str:
+    """Returns how the names of this host's folders begin. Other hosts may not see its locks (Lustre's localflock)."""
+    return f"{_PREFIX}{quote(socket.gethostname(), safe='')}@"

@@ -11,6 +11,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import cached_property
 from itertools import chain
 from pathlib import Path
@@ -122,7 +123,11 @@ class RowHosts(RowHolder):
 
     @cached_property
     def _checkpoint(self) -> Loaded | None:
-        return None if self._resume is None else Checkpoints(self._resume.parent.parent).load(self._resume)
+        """The checkpoint with the rows that are not restored yet. A mapped file would keep its disk space."""
+        if self._resume is None:
+            return None
+        loaded = Checkpoints(self._resume.parent.parent).load(self._resume)
+        return replace(loaded, tensors={stem: one for stem, one in loaded.tensors.items() if stem.startswith(ROWS)})
 
     def _restore(self, client: RowClient, table: int, name: str, optimizer: int) -> bool:
         """Sends a table's rows from the checkpoint to the servers. Returns False if there is no checkpoint, or if it
@@ -138,7 +143,7 @@ class RowHosts(RowHolder):
                 fix="resume with the unchanged script and model, or start a new run: paceline run",
             )
         for server in range(saved.servers):
-            head, records = _snapshot_in(loaded.tensors.get(f"{ROWS}-{table}-{server}", {}), name)
+            head, records = _snapshot_in(loaded.tensors.pop(f"{ROWS}-{table}-{server}", {}), name)
             count = max(PIECE_BYTES // records.shape[1], 1)
             client.restore(table, head, (records[start : start + count] for start in range(0, len(records), count)))
         return True

@@ -19,10 +19,11 @@ import math
 import mmap
 import os
 import re
+import shlex
 import shutil
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from io import FileIO
 from pathlib import Path
@@ -44,6 +45,8 @@ _NAME_CHARACTERS = 128
 _MANIFEST_BYTES = 100_000_000
 _CHUNK_BYTES = 1 << 22
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
+# NFS renames a deleted file to .nfsXXXX while a process has it open. That file and its folder cannot be deleted.
+_IN_USE = {errno.EBUSY, errno.ENOTEMPTY}
 
 
 @dataclass(frozen=True)
@@ -60,6 +63,10 @@ class Loaded:
     tensors: dict[str, dict[str, Tensor]]
     documents: dict[str, Any]
     warnings: list[str]
+
+
+class NotDeleted(HostError):
+    """A checkpoint was saved, but older ones could not be deleted."""
 
 
 class Checkpoints:
@@ -101,9 +108,9 @@ class Checkpoints:
         try:
             self._retire(new)
         except OSError as error:
-            raise HostError(
+            raise NotDeleted(
                 f"the checkpoint {new} was saved, but older ones could not be deleted: {_words(error)}",
-                fix=f"check the permissions: ls -la {self.directory}",
+                fix=f"check the permissions: ls -la {shlex.quote(str(self.directory))}",
             ) from None
         return new
 
@@ -203,6 +210,10 @@ class Checkpoints:
             fix="restore a checkpoint from a backup, or start a new run",
         )
 
+    def load_documents(self) -> Loaded:
+        """Like ``load``, but returns no tensors. So it keeps no file mapped, whose disk space would stay in use."""
+        return replace(self.load(), tensors={})
+
     def _write(self, step: int, files: Mapping[str, StreamedFile], *, is_optional: bool) -> Path:
         """Writes a checkpoint and returns its folder. Keeps all older checkpoints. Raises OSError."""
         if not self.directory.exists():
@@ -248,7 +259,7 @@ class Checkpoints:
     def _sweep(self) -> None:
         """Deletes folders that are half written or half deleted, as far as that is possible. Raises OSError."""
         left = [self.directory / name for name in os.listdir(self.directory) if name.startswith((_NEW, _OLD))]
-        _for_each(left, lambda path: shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink())
+        _for_each(left, _remove_unless_in_use)
 
     def _free_bytes(self) -> float:
         disk = os.statvfs(self.directory)
@@ -303,6 +314,17 @@ def _for_each(paths: Iterable[Path], call: Callable[[Path], None]) -> None:
             last = error
     if last is not None:
         raise last
+
+
+def _remove_unless_in_use(path: Path) -> None:
+    try:
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+    except OSError as error:
+        if error.errno not in _IN_USE:  # else the next checkpoint tries again
+            raise
 
 
 def _document(file: str, value: Any) -> memoryview:

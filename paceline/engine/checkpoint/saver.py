@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from paceline.engine.checkpoint.checkpoints import ROWS, Checkpoints
+from paceline.engine.checkpoint.checkpoints import ROWS, Checkpoints, NotDeleted
 from paceline.engine.checkpoint.safetensors import DTYPES, StreamedFile, Tensor
 from paceline.engine.checkpoint.saved_rows import RowHolder, SavedRows
 from paceline.errors import PacelineError, warning
@@ -52,6 +52,7 @@ class Saver:
         self._checkpoints, self._tell = checkpoints, tell
         self._first, self.is_automatic = first, bool(first)
         self._has_failed = False  # True if the last automatic checkpoint could not be saved
+        self._has_leftovers = False  # True if old checkpoints could not be deleted after the last one
         self._present = set(range(workers))
         self._open: dict[int, _Gathered] = {}
         self._written = 0
@@ -132,12 +133,17 @@ class Saver:
             with self._files_of_rows(gathered) as rows:
                 contents = gathered.step, gathered.tensors, gathered.documents | self.documents
                 path = self._checkpoints.write(*contents, is_optional=is_optional, streamed=rows)
+        except NotDeleted as error:
+            if not (is_optional and self._has_leftovers):
+                self._said.append(("alarm", warning(error.what, fix=error.fix)))
+            self._has_failed, self._has_leftovers = False, True
+            return
         except PacelineError as error:
             if not (is_optional and self._has_failed):
                 self._said.append(("alarm", warning(error.what, why=error.why, fix=error.fix)))
             self._has_failed = is_optional
             return
-        self._has_failed = False
+        self._has_failed = self._has_leftovers = False
         if not is_optional:
             self._said.append(("checkpoint", f"checkpoint of step {gathered.step} saved in {path}"))
         elif self._first:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from paceline.config import Job
+from paceline.engine.checkpoint import safetensors
 from paceline.engine.checkpoint.checkpoints import Loaded
 from paceline.engine.epochs.position import dealt_alike, done_before, key_of
 from paceline.engine.variables import variable_files
@@ -61,8 +62,8 @@ def rewind_variables(directory: Path, checkpoint: Loaded | None) -> None:
         return
     saved = {
         int(rank): memoryview(tensor.data)
-        for stem, group in checkpoint.tensors.items()
-        if (rank := stem.removeprefix(variable_files.STEM)) != stem and rank.isdecimal()
-        for tensor in group.values()
+        for path in checkpoint.path.glob(f"{variable_files.STEM}*.safetensors")
+        if (rank := path.stem.removeprefix(variable_files.STEM)).isdecimal()
+        for tensor in safetensors.parse(path.name, memoryview(path.read_bytes())).values()
     }
     variable_files.rewind(directory, checkpoint.documents["state"], saved)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import shutil
 import socket
 import subprocess
@@ -79,7 +80,7 @@ def run_local(
     """
     script, args = ("", ()) if isinstance(program, LaunchedFunction) else (str(program.path), program.args)
     if not sys.platform.startswith("linux"):
-        fix = f"python {' '.join([script or 'SCRIPT', *args])}"
+        fix = shlex.join(["python", script or "SCRIPT", *args])
         raise errors.HostError(f"several workers need Linux; this is {sys.platform}", fix=fix)
     if isinstance(program, LaunchedFunction) and job.saves_by_itself:
         job = replace(job, checkpoint_every=NEVER)  # `paceline resume` starts scripts, not functions
@@ -215,7 +216,7 @@ def _await_end(zygote: subprocess.Popen[bytes]) -> None:
 
 def _error(failure: messages.Failed, stopped_by: str, directory: Path) -> errors.PacelineError:
     kind = errors.kind_of(failure.kind)
-    fix = failure.fix.replace("tail logs/", f"tail {directory}/logs/")
+    fix = failure.fix.replace("tail logs/", f"tail {shlex.quote(str(directory))}/logs/")
     if kind is errors.Interrupted and stopped_by:
         return kind(f"stopped by {stopped_by}", why=failure.why, fix=fix)
     if kind is errors.ScriptError:

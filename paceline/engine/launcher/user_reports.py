@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import shlex
 import time
 import traceback
 from codecs import getincrementaldecoder
@@ -119,7 +120,8 @@ class UserReports(Recorder):
             self._has_warned_of_disk = True
             what = f"metrics and events cannot be written to {self.directory}: {self.write_error.strerror}"
             why = "training continues; they are kept in memory, and written when that is possible"
-            self.alarm(errors.warning(what, why=why, fix=f"free some space: df -h {self.directory}"))
+            fix = f"free some space: df -h {shlex.quote(str(self.directory))}"
+            self.alarm(errors.warning(what, why=why, fix=fix))
 
     def _warn_of_gradients(self, metric: events.Metric) -> None:
         """Warns if a layer's gradient is about to vanish or explode; at most once for each of the two."""
@@ -158,7 +160,7 @@ class UserReports(Recorder):
             log.write_text(traceback.format_exc())
         with suppress(OSError, ValueError):  # ValueError: the files are closed already
             self.close("failed", what, errors.HostError.exit_code, 0.0)
-        return errors.HostError(what, fix=f"tail {log}")
+        return errors.HostError(what, fix=f"tail {shlex.quote(str(log))}")
 
     def conclude(self, reason: str, failure: Failure | None, trained_samples: Iterable[int]) -> None:
         """Reports the end of the run. ``trained_samples``: how many samples each worker has trained on."""

@@ -179,7 +179,7 @@ def newest_checkpoint(directory: Path) -> Loaded | None:
     """
     checkpoints = Checkpoints(directory)
     if checkpoints.paths():
-        return checkpoints.load()
+        return checkpoints.load_documents()
     for name in (past_passes.NAME, past_sums.NAME):
         (directory / name).unlink(missing_ok=True)
     return None

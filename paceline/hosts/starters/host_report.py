@@ -4,6 +4,8 @@
 only the standard library.
 """
 
+import getpass
+import glob
 import hashlib
 import importlib
 import os
@@ -26,6 +28,7 @@ def report(root: str, files: list[str], paths: list[str], address: str, port: in
     address = address or ends[0]
     found: dict[str, Any] = {"address": address, "own": ends[2]}
     found["missing"] = [path for path in paths if not os.path.exists(path)]
+    found["kills_at_logout"] = kills_at_logout()
     found["files"] = dict.fromkeys(files, "")
     for name in files:
         with suppress(OSError), open(name, "rb") as file:
@@ -40,3 +43,22 @@ def report(root: str, files: list[str], paths: list[str], address: str, port: in
         found["host"] = importlib.import_module("paceline.memory.borrow").this_host()
         found["cores"] = importlib.import_module("paceline.memory.machine_limits").usable_cores()
     return found
+
+
+def kills_at_logout(root: str = "") -> bool:
+    """True if the files of logind.conf(5) say that this user's processes are killed when their SSH session ends."""
+    folders = [f"{root}{folder}/systemd" for folder in ("/usr/lib", "/usr/local/lib", "/run", "/etc")]
+    main = [path for folder in folders for path in glob.glob(f"{folder}/logind.conf")]
+    more = {os.path.basename(path): path for one in folders for path in glob.glob(f"{one}/logind.conf.d/*.conf")}
+    settings = {"KillUserProcesses": "no", "KillOnlyUsers": "", "KillExcludeUsers": "root"}
+    for path in [*main[-1:], *(more[name] for name in sorted(more))]:
+        with suppress(OSError), open(path, errors="replace") as file:
+            for line in file:
+                name, _, value = map(str.strip, line.partition("="))
+                is_list = name.endswith("Users") and value  # lists add up, until an empty value resets them
+                settings[name] = f"{settings.get(name, '')} {value}" if is_list else value
+    with suppress(KeyError, OSError):  # a user without a name
+        user, only = getpass.getuser(), settings["KillOnlyUsers"].split()
+        if user not in settings["KillExcludeUsers"].split():
+            return user in only if only else settings["KillUserProcesses"].lower() in ("yes", "true", "on", "1")
+    return False

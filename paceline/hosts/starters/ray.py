@@ -168,7 +168,7 @@ class RayCluster:
         self._say(lost.what)
         try:
             checkpoints = Checkpoints(directory)
-            resume = self._resume = checkpoints.load() if checkpoints.paths() else None
+            resume = self._resume = checkpoints.load_documents() if checkpoints.paths() else None
             is_newer = resume is not None and (before is None or resume.step > before.step)
             self._losses = 1 if is_newer else self._losses + 1
             if self._losses > self._job.restarts:

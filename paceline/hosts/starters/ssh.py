@@ -67,6 +67,9 @@ class SshHosts:
             own = replace(needs, address="127.0.0.1")
             here = msgspec.convert(host_report.report(*own.told), HostReport)
             self._places = find_places(others, needs, here, say)
+        for host, there in self._places.items():
+            if there.report.kills_at_logout and job.standby != "none":
+                say(ssh_hosts.killed_at_logout(host))
         errors = [
             ssh_hosts.unreachable(host, there.report, needs.port)
             for host, there in self._places.items()

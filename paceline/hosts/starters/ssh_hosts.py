@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from paceline.errors import ConfigError, HostError, PacelineError, UsageError, WorkersLost
+from paceline.errors import ConfigError, HostError, PacelineError, UsageError, WorkersLost, warning
 from paceline.network.own_address import of_this_machine
 from paceline.paces import MAX_WORKERS
 
@@ -50,6 +50,7 @@ class HostReport(msgspec.Struct, frozen=True):
     paceline: str = ""
     host: str = ""  # the host ID that ``this_host()`` returns on this host
     cores: int = 1
+    kills_at_logout: bool = False  # True if logind kills the user's processes when their SSH session ends
 
 
 def host_of_each(text: str) -> list[str]:
@@ -154,6 +155,15 @@ def unreachable(host: str, there: HostReport, port: int) -> HostError:
         f"{host} cannot connect to this machine at {there.address} port {port}",
         why="a firewall blocks the port, or the address is not this machine's",
         fix=f"sudo ufw allow from {there.own}; or choose an address of this machine: --interface",
+    )
+
+
+def killed_at_logout(host: str) -> str:
+    """Returns the warning for a host whose processes do not outlive their SSH session."""
+    return warning(
+        f"{host} cannot take over the run if this machine is lost",
+        why="its systemd-logind kills your processes when their SSH session ends (KillUserProcesses)",
+        fix=f"on {host}, add your user to KillExcludeUsers= in /etc/systemd/logind.conf; or use --standby none",
     )
 
 

@@ -73,7 +73,7 @@ def add_last_step(worker: socket.socket, folder: Path, checkpoints: Checkpoints)
         with worker, worker.makefile("rb") as lines, suppress(ConnectionError):
             if (answer := lines.readline()) != b"\n":
                 return answer.decode(errors="replace").strip()
-            new = Checkpoints(written).load()
+            new = Checkpoints(written).load_documents()
             if new.step >= max(map(step_of, checkpoints.paths()), default=0):
                 checkpoints.directory.mkdir(exist_ok=True)
                 os.rename(written / past_sums.NAME, checkpoints.directory.parent / past_sums.NAME)

@@ -827,3 +827,22 @@ def test_trimming_leaves_a_checkpoint_that_another_process_has_written(two: Chec
     assert held(again) == ["step-00000003"]
     again.clear()
     assert not again.directory.exists()
+
+
+@pytest.mark.parametrize("number", [errno.EBUSY, errno.ENOTEMPTY])
+def test_a_checkpoint_that_is_in_use_on_nfs_is_deleted_later_without_an_error(two: Checkpoints, number: int) -> None:
+    def refuse(path: Path, ignore_errors: bool = False) -> None:
+        if not ignore_errors:
+            raise OSError(number, os.strerror(number))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(shutil, "rmtree", refuse)
+        write(two, 3)
+    write(two, 4)
+    assert held(two) == ["step-00000003", "step-00000004"]
+
+
+def test_the_documents_of_a_checkpoint_keep_no_file_mapped(two: Checkpoints) -> None:
+    loaded = two.load_documents()
+    assert loaded.documents["state"]["step"] == 2
+    assert str(two.directory) not in Path("/proc/self/maps").read_text()

@@ -167,3 +167,20 @@ def test_an_automatic_checkpoint_does_not_replace_one_from_before_the_loss_was_n
     job.saver.turn(diverges=True)
     job.saver.close()
     assert [path.name for path in job.store.paths()] == ["step-00000001"]
+
+
+def test_a_failed_deletion_does_not_hide_a_failed_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(path: Path, ignore_errors: bool = False) -> None:
+        if not ignore_errors:
+            raise PermissionError
+
+    job = Job(tmp_path, first="it can be resumed")
+    with monkeypatch.context() as patch:
+        patch.setattr("shutil.rmtree", refuse)
+        for number in (1, 2, 3, 4):
+            job.whole(number)
+    monkeypatch.setattr("os.statvfs", lambda path: os.statvfs_result((1, 1, 1, 0, 0, 0, 0, 0, 0, 0)))  # a full disk
+    job.whole(5)
+    deletion, writing = (text for kind, text in job.told if kind == "alarm")
+    assert "older ones could not be deleted" in deletion
+    assert "No space left" in writing

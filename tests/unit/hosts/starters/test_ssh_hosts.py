@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from paceline.errors import ConfigError, UsageError
-from paceline.hosts.starters.host_report import report
+from paceline.hosts.starters.host_report import kills_at_logout, report
 from paceline.hosts.starters.ssh_hosts import (
     HostReport,
     check_machine,
@@ -149,3 +149,24 @@ def test_the_report_of_this_machine_is_complete(tmp_path: Path) -> None:
     assert found.host
     known = sys.modules["torch"].__version__ if "torch" in sys.modules else ""
     assert found.torch.startswith(known.partition("+")[0])  # the rest names a CUDA version
+
+
+@pytest.mark.parametrize(
+    ("main", "drop_in", "kills"),
+    [
+        ("#KillUserProcesses=yes", "", False),
+        ("KillUserProcesses = yes", "", True),
+        ("KillUserProcesses=yes", "KillUserProcesses=no", False),
+        ("KillUserProcesses=yes\nKillExcludeUsers=ada", "KillExcludeUsers=bob", False),
+        ("KillUserProcesses=yes", "KillOnlyUsers=bob", False),
+        ("", "KillOnlyUsers=bob ada", True),
+    ],
+)
+def test_a_host_reports_if_logind_kills_at_logout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, main: str, drop_in: str, kills: bool
+) -> None:
+    monkeypatch.setenv("LOGNAME", "ada")
+    (tmp_path / "etc/systemd/logind.conf.d").mkdir(parents=True)
+    (tmp_path / "etc/systemd/logind.conf").write_text(f"[Login]\n{main}\n")
+    (tmp_path / "etc/systemd/logind.conf.d/site.conf").write_text(f"[Login]\n{drop_in}\n")
+    assert kills_at_logout(str(tmp_path)) == kills
