@@ -355,6 +355,7 @@ def _settled(order: Order) -> Order:
     """
     for directory in (order.directory.absolute(), Path.home() / "runs" / order.directory.name):
         with suppress(OSError):
+            directory.mkdir(0o700, parents=True, exist_ok=True)  # other users must not read the copy of the run
             hand_folder(directory, order.me).mkdir(parents=True, exist_ok=True)
             break
     else:

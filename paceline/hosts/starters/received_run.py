@@ -112,7 +112,7 @@ def _check_space(run: RunContents, folder: Path, spare: float) -> None:
 def _new_directory(folder: Path, run: RunContents) -> Path:
     names = itertools.chain([run.name], (f"{run.name}-{number}" for number in itertools.count(2)))
     directory = folder / next(name for name in names if not os.path.lexists(folder / name))
-    directory.mkdir()
+    directory.mkdir(0o700)  # the original may be in a folder that other users cannot read
     _write(directory / ID, [run.id.encode()])
     return directory
 

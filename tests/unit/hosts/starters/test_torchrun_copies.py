@@ -103,6 +103,7 @@ def test_the_highest_step_of_the_newest_run_is_fetched_with_its_files(places: li
     (source / "best.pt").touch()
     directory = places[0].folder / NAME
     assert fetched(places) == directory
+    assert directory.stat().st_mode & 0o077 == 0
     loaded = checkpoint_of_variable({"PACELINE_RESUME": "last"}, places[0].script, places[0].folder)
     assert loaded is not None
     assert loaded.documents == {"state": {"step": 20}}
