@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import TypeAlias
 
 from paceline import config_file, errors, events
@@ -164,12 +164,20 @@ def _watched(
         ended = thread.submit(launcher.run)
         ended.add_done_callback(lambda _: records.put(None))
         try:
-            while (record := records.get()) is not None:
+            while (record := _next_record(records)) is not None:
                 watch(record)
         except BaseException as error:  # raised by ``watch``, for example because of a closed pipe
             launcher.abandon(repr(error))
             raise
     return ended.result()
+
+
+def _next_record(records: RecordQueue) -> events.Record | None:
+    """Wakes up now and then: Python runs a signal's handler only in this thread, and a signal that arrives just before
+    the wait, or in another thread, does not end the wait."""
+    while True:
+        with contextlib.suppress(Empty):
+            return records.get(timeout=0.25)
 
 
 def _payload(program: LaunchedFunction) -> int:
