@@ -15,7 +15,7 @@ PacelineError                1   any other error
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 
 class PacelineError(Exception):
@@ -53,6 +53,12 @@ class PacelineError(Exception):
 
 def warning(what: str, *, why: str = "", fix: str = "") -> str:
     return _in_lines(f"warning: {what}", why, fix, len("warning: "))
+
+
+def format_names(names: Iterable[str], *, most: int = 12) -> str:
+    """Joins the first ``most`` distinct names for a message, and says how many more there are."""
+    distinct = list(dict.fromkeys(names))
+    return ", ".join(distinct[:most]) + (f" and {len(distinct) - most} more" if len(distinct) > most else "")
 
 
 def _in_lines(what: str, why: str, fix: str, indent: int) -> str:

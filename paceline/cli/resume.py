@@ -20,9 +20,9 @@ from paceline.cli.script import chosen
 from paceline.config import Job
 from paceline.engine.checkpoint.checkpoints import Checkpoints, Loaded
 from paceline.engine.checkpoint.save_times import FIRST_S
-from paceline.engine.process.file_snapshot import DOCUMENT, FileSnapshot, file_changes, listed, take_snapshot
+from paceline.engine.process.file_snapshot import DOCUMENT, FileSnapshot, file_changes, take_snapshot
 from paceline.engine.process.program import MODULE
-from paceline.errors import ConfigError, PacelineError, UsageError, warning
+from paceline.errors import ConfigError, PacelineError, UsageError, format_names, warning
 from paceline.events import Summary
 from paceline.hosts.starters.saved_runs import is_run_of
 from paceline.report.run_directories import RunFiles, find_run, goes_on, list_runs
@@ -122,7 +122,7 @@ def changes_since(loaded: Loaded, now: FileSnapshot) -> list[str]:
         return ["note: this checkpoint has no record of the script's files, so changes since then are not detected"]
     changes = file_changes(before, now, directory_of(loaded))
     kinds = {"edited": changes.edited, "new": changes.added, "removed": changes.removed}
-    parts = [f"{listed(names)} ({kind})" for kind, names in kinds.items() if names]
+    parts = [f"{format_names(names, most=8)} ({kind})" for kind, names in kinds.items() if names]
     if before.args != now.args:
         old, new = (shlex.join(args) or "none" for args in (before.args, now.args))
         parts.append(f"the arguments (were: {old}; now: {new})")

@@ -42,11 +42,11 @@ def summarize(loader: Any) -> DataSummary:
     loader = found[0]
     if isinstance(loader.dataset, IterableDataset):  # a stream's length is an estimate, often in batches
         return DataSummary(columns=_checksums(_by_shape(_attributes(loader.dataset, "dataset", None, _DEPTH))))
-    samples, sampler = _length(loader.dataset), samplers_of(loader)[-1]
+    samples, sampler = _len_or_none(loader.dataset), samplers_of(loader)[-1]
     sequences = _columns(loader.dataset, "dataset", samples, _DEPTH)
     columns = _checksums(_by_shape(sequences) if loader.batch_sampler is None else sequences)
     if isinstance(chosen := getattr(sampler, INDICES, None), _ROWS):
-        columns, samples = columns | _checksums([(f"sampler.{INDICES}", chosen)]), _length(chosen)
+        columns, samples = columns | _checksums([(f"sampler.{INDICES}", chosen)]), _len_or_none(chosen)
     return DataSummary(samples, type(sampler).__name__, columns)
 
 
@@ -58,7 +58,7 @@ def _columns(data: Any, name: str, least: int | None, depth: int) -> Iterator[tu
     if not depth:
         return
     if isinstance(data, Dataset):
-        yield from _attributes(data, name, None if isinstance(data, IterableDataset) else _length(data), depth)
+        yield from _attributes(data, name, None if isinstance(data, IterableDataset) else _len_or_none(data), depth)
     elif isinstance(data, Mapping):
         for key, value in data.items() if len(data) <= _MOST_PARTS else ():
             yield from _columns(value, f"{name}.{key}", least, depth - 1)
@@ -66,8 +66,8 @@ def _columns(data: Any, name: str, least: int | None, depth: int) -> Iterator[tu
         for place, value in enumerate(data):
             yield from _columns(value, f"{name}.{place}", least, depth - 1)
     elif isinstance(data, _ROWS) or hasattr(type(data), "iloc"):
-        length = _length(data) or 0
-        if length >= least if least else length > _MOST_PARTS or _has_rows(data) or _is_of_texts(data):
+        length = _len_or_none(data) or 0
+        if length >= least if least else length > _MOST_PARTS or _has_rows(data) or _is_list_of_paths(data):
             yield name, data
     elif depth == _DEPTH:  # a data set or a batch of the user's own class
         yield from _attributes(data, name, least, depth)
@@ -92,12 +92,12 @@ def _has_rows(value: Any) -> bool:
     return isinstance(value, Dataset) or (isinstance(value, torch.Tensor | np.ndarray) and value.ndim > 0)
 
 
-def _is_of_texts(values: Any) -> bool:
+def _is_list_of_paths(values: Any) -> bool:
     """True for a list of texts or paths, such as a stream's files."""
     return isinstance(values, list) and all(isinstance(one, str) or hasattr(one, "__fspath__") for one in values)
 
 
-def _length(data: Any) -> int | None:
+def _len_or_none(data: Any) -> int | None:
     with suppress(Exception):  # a data set's own ``__len__`` may raise anything
         return len(data)
     return None
@@ -106,7 +106,7 @@ def _length(data: Any) -> int | None:
 def _checksums(columns: Iterable[tuple[str, Any]]) -> dict[str, Column]:
     found = {}
     for name, data in islice(columns, _MOST_PARTS):
-        length, by_position = _length(data) or 0, getattr(data, "iloc", data)
+        length, by_position = _len_or_none(data) or 0, getattr(data, "iloc", data)
         even = {(length - 1) * part // _EVEN_ROWS for part in range(_EVEN_ROWS + 1)}
         rows = sorted(row for row in {*_FIXED_ROWS, *even} if 0 <= row < length)
         with suppress(Exception):  # a column that cannot be read so, such as a sparse tensor, is not compared

@@ -16,8 +16,8 @@ from paceline.engine.epochs.script_variables import ScriptVariables
 from paceline.engine.process import context as contexts
 from paceline.engine.process.context import Context
 from paceline.engine.variables import script_files
-from paceline.engine.variables.repeated_writes import RepeatedWrites
-from paceline.engine.variables.shortfalls import Shortfalls
+from paceline.engine.variables.restore_report import RestoreReport
+from paceline.engine.variables.write_protection import WriteProtection
 from paceline.engine.worker.worker import Worker
 from paceline.engine.worker.written_files import save_whole_files, share_files
 from paceline.errors import UsageError
@@ -120,7 +120,7 @@ def _survive_restarts(worker: Worker) -> None:
         _protect_until_caught_up(files.protect(saved), worker)
 
 
-def _protect_until_caught_up(writes: RepeatedWrites, worker: Worker) -> None:
+def _protect_until_caught_up(writes: WriteProtection, worker: Worker) -> None:
     seat, loops, variables = worker.seat, worker.loops, worker.loops.variables
 
     def is_catching_up() -> bool:
@@ -131,9 +131,9 @@ def _protect_until_caught_up(writes: RepeatedWrites, worker: Worker) -> None:
 
     def follow_and_warn() -> None:
         if not writes.follow():
-            loops.after_catching_up, shortfalls = writes.follow, Shortfalls()
-            writes.name_new_files(shortfalls)
-            if text := shortfalls.take_warning(f"the script of worker {seat.rank}"):
+            loops.after_catching_up, report = writes.follow, RestoreReport()
+            writes.name_new_files(report)
+            if text := report.take_warning(f"the script of worker {seat.rank}"):
                 seat.tell(text)
 
     writes.is_active = lambda: bool(seat.variable_calls.restart) and is_catching_up()

@@ -1,5 +1,4 @@
-"""A script on two hosts that is stopped or killed has the results of the script that was not, or a warning names what
-differs."""
+"""On two hosts, an interrupted script gives the results of an uninterrupted run, or a warning names what differs."""
 
 from __future__ import annotations
 

@@ -136,7 +136,7 @@ def unused_values(optimizer: optim.Optimizer, own: Sequence[Values]) -> list[str
     return group_differences(group_values(optimizer), usual)
 
 
-def shown_rates(optimizer: optim.Optimizer) -> str:
+def format_learning_rates(optimizer: optim.Optimizer) -> str:
     return " and ".join(dict.fromkeys(map(_text, _rates(optimizer))))
 
 

@@ -157,7 +157,7 @@ class ScriptSetup:
         if one.unless_set is not None:
             (restored, text), one.unless_set = one.unless_set, None
             if restored == hyper.group_values(one.optimizer):
-                self._say(text)
+                self._notify_once(text)
 
     def _notice_training(self) -> None:
         """Finds optimizers that train without a step yet: with gradient accumulation, a repeated epoch has none."""
@@ -177,12 +177,16 @@ class ScriptSetup:
         if old is None:
             return
         if old.is_finished and (edits := self._edits(index, old, self._saved)):
-            what = f"{self._name(index)} has finished training, and now has other settings: {', '.join(edits)}"
+            what = (
+                f"{self._optimizer_label(index)} has finished training, and now has other settings: {', '.join(edits)}"
+            )
             why = f"its epochs are not trained again, so their results belong to the old settings; {_TRIALS}"
             self._refuse(what, why=why, fix=f"restore the old settings, or {_SAME_TRIALS}")
         elif not self._loaders and (edits := self._edits(index, old, self._saved)):
             # Without a loader, nothing is restored over the script's values.
-            self._say(f"note: {self._name(index)} has changed since the checkpoint: {', '.join(edits)}")
+            self._notify_once(
+                f"note: {self._optimizer_label(index)} has changed since the checkpoint: {', '.join(edits)}"
+            )
 
     def _note_values(self, one: _KnownOptimizer, *, trusts_groups: bool) -> None:
         """``trusts_groups``: False if the script may have set values for the step at which it continues."""
@@ -214,12 +218,12 @@ class ScriptSetup:
         what = f"the data is not that of the checkpoint: loader {index}{whose} {change.what}"
         if change.is_other_split and index not in saved.lenient:
             self._refuse(
-                what, why=_LEAK, fix="restore the data and its split, or start a new run", all_tell=not is_shared
+                what, why=_LEAK, fix="restore the data and its split, or start a new run", from_any_rank=not is_shared
             )
         else:
             why = f"the interrupted epoch may repeat or leave out samples; {_LEAK}"
             fix = "if this is not intended, press Ctrl-C and start a new run"
-            self._say(warning(what, why=why, fix=fix), all_tell=not is_shared)
+            self._notify_once(warning(what, why=why, fix=fix), from_any_rank=not is_shared)
 
     def _edits(self, index: int, old: hyper.InitialValues, saved: SetupRecord) -> list[str]:
         """Returns the edits that count for an optimizer. Warns of differences that may be no edits."""
@@ -234,14 +238,18 @@ class ScriptSetup:
             undone = hyper.revert_arguments(old, new)
             self._kept_shape = saved.epoch_shape if undone else self._kept_shape
             if undone and is_edited and not old.is_finished:
-                what = f"{self._name(index)} keeps the checkpoint's schedule, and ignores: {', '.join(undone)}"
+                what = (
+                    f"{self._optimizer_label(index)} keeps the checkpoint's schedule, and ignores: {', '.join(undone)}"
+                )
                 why = "an epoch has another number of steps now, so the schedule's step count would not fit"
-                self._say(warning(what, why=why, fix="resume with the workers and the batch size of the checkpoint"))
+                self._notify_once(
+                    warning(what, why=why, fix="resume with the workers and the batch size of the checkpoint")
+                )
         edits = hyper.differences(old, new)
         if edits and one.continues and not (is_edited or self._has_edits or self._job.allow_changes):
-            what = f"{self._name(index)} keeps the checkpoint's settings, and ignores: {', '.join(edits)}"
+            what = f"{self._optimizer_label(index)} keeps the checkpoint's settings, and ignores: {', '.join(edits)}"
             why = "the script is unchanged, and may have computed them from the epochs that it has only repeated"
-            self._say(warning(what, why=why, fix=f"to use them: {self._override}"))
+            self._notify_once(warning(what, why=why, fix=f"to use them: {self._override}"))
             one.initial = msgspec.structs.replace(old, is_finished=new.is_finished)
             return []
         self._has_edits |= bool(edits)
@@ -280,14 +288,15 @@ class ScriptSetup:
         assert one.initial is not None
         edits = hyper.group_differences(*hyper.compared_groups(other, one.initial))
         if edits and hyper.are_comparable(other, one.initial):
-            what = f"worker {self._rank} has other settings in {self._name(index)} than the run: {', '.join(edits)}"
+            name = self._optimizer_label(index)
+            what = f"worker {self._rank} has other settings in {name} than the run: {', '.join(edits)}"
             why = f"it trains with those of the run; {_TRIALS}"
-            self._say(warning(what, why=why, fix=_SAME_TRIALS), all_tell=True)
+            self._notify_once(warning(what, why=why, fix=_SAME_TRIALS), from_any_rank=True)
         if len(other.schedulers) == len(one.schedulers):
             one.initial = other
 
     def _apply(self, index: int, old: hyper.InitialValues, saved: SetupRecord) -> None:
-        one, name = self._optimizers[index], self._name(index)
+        one, name = self._optimizers[index], self._optimizer_label(index)
         edits, found = self._edits(index, old, saved), self._schedulers(one)
         assert one.initial is not None
         assert one.replayed is not None
@@ -295,7 +304,7 @@ class ScriptSetup:
             first = [scheduler() for scheduler in one.schedulers]
             hyper.apply_edits(one.optimizer, old, one.initial, first=first, schedulers=found, own=one.replayed[0])
             what = f"{name} has changed since the checkpoint: {', '.join(edits)}"
-            self._say(f"note: {what}; it continues with lr {hyper.shown_rates(one.optimizer)}")
+            self._notify_once(f"note: {what}; it continues with lr {hyper.format_learning_rates(one.optimizer)}")
             return
         may_be_edited = saved.source != self._source and (one.initial.is_loaded or not found)
         if may_be_edited and (unused := hyper.unused_values(one.optimizer, one.replayed[0])):
@@ -309,20 +318,20 @@ class ScriptSetup:
 
     # --- messages ---
 
-    def _name(self, index: int) -> str:
+    def _optimizer_label(self, index: int) -> str:
         kind = type(self._optimizers[index].optimizer).__name__
         return f"optimizer {index} ({kind})" if max(len(self._optimizers), len(self._saved.optimizers)) > 1 else kind
 
-    def _refuse(self, what: str, *, why: str, fix: str, all_tell: bool = False) -> None:
+    def _refuse(self, what: str, *, why: str, fix: str, from_any_rank: bool = False) -> None:
         if self._job.allow_changes:
-            self._say(warning(what, why=why, fix=fix), all_tell=all_tell)
+            self._notify_once(warning(what, why=why, fix=fix), from_any_rank=from_any_rank)
             return
         self._refusal = ConfigError(what, why=why, fix=f"{fix}; to continue all the same: {self._override}")
         raise self._refusal
 
-    def _say(self, text: str, *, all_tell: bool = False) -> None:
-        """Shows a message once. ``all_tell``: False if worker 0 has the same message, and only it shows it."""
-        if (all_tell or self._rank == 0) and text not in self._told:
+    def _notify_once(self, text: str, *, from_any_rank: bool = False) -> None:
+        """Shows a message once. ``from_any_rank``: False if worker 0 has the same message, and only it shows it."""
+        if (from_any_rank or self._rank == 0) and text not in self._told:
             self._told.add(text)
             self._tell(text)
 

@@ -159,7 +159,7 @@ class CatchingUp:
     def is_replaying_epoch(self, loader: int) -> bool:
         return self._ghosts.get(loader) == _TRAINED
 
-    def note_look(self, loader: int) -> None:
+    def note_peek(self, loader: int) -> None:
         """Records that the script has only looked at a batch, as ``next(iter(loader))`` does: that is no epoch."""
         if self.is_replaying_epoch(loader):
             self._ghosts[loader] = 0
@@ -177,7 +177,7 @@ class CatchingUp:
             self.last = loader
         return counts is not None, counts == _TRAINED
 
-    def replayed_epochs(self, loader: int) -> int:
+    def num_replayed_epochs(self, loader: int) -> int:
         return self._done.get(loader, 0)
 
     def note_begun(self, epoch_id: int) -> None:

@@ -76,7 +76,7 @@ class Batches:
 
     def epoch(self, loader: int) -> int:
         if self._catching_up.is_replaying_epoch(loader):
-            return self._catching_up.replayed_epochs(loader)
+            return self._catching_up.num_replayed_epochs(loader)
         own = self._own.number(loader)
         return self._number(loader) if own is None or not self._latest[loader].trains else own
 

@@ -256,7 +256,7 @@ class Passes(Batches):
         self._progress.end_batch()
         self._end_steps(loader)
         if self._replayed_from.get(loader) == marks:
-            self._catching_up.note_look(loader)
+            self._catching_up.note_peek(loader)
         # After Ctrl-C, a loop that ends before KeyboardInterrupt is raised has ended by ``break``.
         if self._ending.departed or self._caught_up(loader) or self._ending.has_raised_interrupt:
             return

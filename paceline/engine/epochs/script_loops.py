@@ -142,9 +142,9 @@ class ScriptLoops:
         version = self._version_before[loader] = self._version()
         if self.variables is not None:
             self.variables.before_loop(loader, self.epoch)
-        is_look = self.variables is not None and self.variables.is_first_look(loader)
+        is_peek = self.variables is not None and self.variables.is_peek_in_first_epoch(loader)
         is_real, self._skips[loader], self._is_leased[loader] = self._run.begin_loop(
-            loader, length, is_training and not is_look, version
+            loader, length, is_training and not is_peek, version
         )
         self._keep_version()  # if this worker has just joined the run, it has cleared a dummy batch's gradients
         self._in_training_mode[loader] = is_training
@@ -232,12 +232,12 @@ class ScriptLoops:
 
     def end_loop(self, loader: int) -> None:
         self.has_trained |= self._in_training_mode[loader]
-        self._end(loader, self._run.end_loop, has_left=False)
+        self._report_loop_end(loader, self._run.end_loop, has_left=False)
 
     def leave(self, loader: int) -> None:
-        self._end(loader, self._run.left, has_left=True)
+        self._report_loop_end(loader, self._run.left, has_left=True)
 
-    def _end(self, loader: int, report: Callable[[int, int], None], *, has_left: bool) -> None:
+    def _report_loop_end(self, loader: int, report: Callable[[int, int], None], *, has_left: bool) -> None:
         if self.variables is not None:
             self.variables.end_loop(loader, has_left=has_left)
         try:

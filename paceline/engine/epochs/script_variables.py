@@ -27,13 +27,13 @@ from paceline.engine.variables.frames import is_item_needed, running_scopes
 from paceline.engine.variables.generators import global_states
 from paceline.engine.variables.log_files import LogFiles, size_of
 from paceline.engine.variables.loop_positions import is_in_for
+from paceline.engine.variables.restore_report import ALL, RestoreReport, name_of, names_in
 from paceline.engine.variables.saved_variables import SavedVariables
-from paceline.engine.variables.shortfalls import ALL, Shortfalls, name_of, names_in
 from paceline.protocol import messages
 from paceline.protocol.loop_calls import LoopCalls
 
 
-class VariablesSeat(Protocol):
+class RunConnection(Protocol):
     """What ``ScriptVariables`` needs of a worker's connection to the run (``engine/worker/seat.py``)."""
 
     rank: int
@@ -70,7 +70,7 @@ class ScriptVariables:
 
     def __init__(
         self,
-        seat: VariablesSeat,
+        seat: RunConnection,
         logs: LogFiles,
         forget_gradients: Callable[[], None],
         before_replay: Callable[[], object],
@@ -79,10 +79,10 @@ class ScriptVariables:
         self._saver = VariableSaver(
             self._calls, seat.keeper, seat.exchanges, logs, seat.job.save_variables << 20, seat.tell
         )
-        self._variables, self._shortfalls, self._thread = self._saver.variables, Shortfalls(), threading.get_ident()
-        self._peers, self._before_replay = PeerVariables(self._calls, self._variables, self._shortfalls), before_replay
+        self._variables, self._report, self._thread = self._saver.variables, RestoreReport(), threading.get_ident()
+        self._peers, self._before_replay = PeerVariables(self._calls, self._variables, self._report), before_replay
         self.pending = load_snapshot(self._calls, seat.rank) if self._calls.restart else None  # the snapshot to restore
-        self.before_warning: Callable[[Shortfalls], None] = lambda _: None  # may add to the warning
+        self.before_warning: Callable[[RestoreReport], None] = lambda _: None  # may add to the warning
         self.restorer: VariableRestorer | None = None  # set during the loop of that snapshot
         self.is_replaying = False  # True while the script's steps have no effect
         self.is_muted = False  # True while its sums, evaluations and prints have none either
@@ -118,7 +118,7 @@ class ScriptVariables:
             if (now_bytes := size_of(path) or 0) != size_bytes:
                 more = "has lines from after the last snapshot, which the script may write again"
                 reason = more if now_bytes > size_bytes else "has lost earlier lines"
-                self._shortfalls.add([os.path.relpath(path)], reason, can_keep=False)
+                self._report.add([os.path.relpath(path)], reason, suggests_keep=False)
 
     # --- the script's loops ---
 
@@ -143,7 +143,7 @@ class ScriptVariables:
             return skip
         self._inner.discard(loader)
         epoch = epoch if is_real else self._calls.current_epoch(loader)
-        is_look = self._is_look(loader, epoch)
+        is_peek = self._is_peek(loader, epoch)
         loop = self._loop = BatchLoop(loader, epoch, self._ordinals[loader, epoch], is_real, is_for)
         self._ordinals[loader, epoch] += 1
         try:
@@ -153,10 +153,10 @@ class ScriptVariables:
         trains = loader in self._stepped_in or (is_training and loader not in self._only_read)
         if self.pending is not None and self.pending.loop == loop.key:
             return skip - self._begin_restoring(self.pending, loop, skip if rereads else 0)
-        if is_look:
-            return 0  # a look at the first batch, as before the restart
+        if is_peek:
+            return 0  # a peek at the first batch, as before the restart
         if self.pending is not None and is_real and loader == self.pending.loop[0] and loop.key > self.pending.loop:
-            self._give_up()
+            self._drop_pending_snapshot()
         if self._calls.restart == REPLACED and is_real and not (self._stepped_in or epoch or skip):
             self._is_new = False  # the replaced process had not trained
         if self._restored is not None and trains and (skip or not is_real) and not self._seat.over:
@@ -173,14 +173,14 @@ class ScriptVariables:
         other = self._loop
         return other is None or other.loader == loader or not (other.is_for or (self._stepped_in and not is_for))
 
-    def _is_look(self, loader: int, epoch: int) -> bool:
+    def _is_peek(self, loader: int, epoch: int) -> bool:
         """True if the script calls ``next(iter(loader))`` before the loop of its snapshot, in the same epoch."""
         key = loader, epoch, self._ordinals[loader, epoch]
         return self.pending is not None and key < self.pending.loop < (loader, epoch + 1) and is_item_needed()
 
-    def is_first_look(self, loader: int) -> bool:
-        """True if the loop that begins now is such a look, in the first epoch. It must not continue that epoch."""
-        return not self._stepped_in and self._is_look(loader, 0)
+    def is_peek_in_first_epoch(self, loader: int) -> bool:
+        """True if the loop that begins now is such a peek, in the first epoch. It must not continue that epoch."""
+        return not self._stepped_in and self._is_peek(loader, 0)
 
     def _begin_restoring(self, saved: SavedVariables, loop: BatchLoop, rereadable: int) -> int:
         """Returns how many batches the loader must read again."""
@@ -196,7 +196,7 @@ class ScriptVariables:
             loop,
             self._variables,
             self._seat.keeper,
-            self._shortfalls,
+            self._report,
             missed=missed,
             rereads=rereads,
             muted=lambda: self._muted(keeps_random=not rereads),
@@ -208,7 +208,7 @@ class ScriptVariables:
         if self._seat.keeper.is_in_snapshot:
             restorer.kept_state = self._saver.kept_state
         restorer.begin()
-        return missed * rereads
+        return missed if rereads else 0
 
     def _names_in(self, saved: SavedVariables) -> list[str]:
         return [*names_in(saved.changes), *(self._saver.kept_state.names() if self._seat.keeper.is_in_snapshot else ())]
@@ -262,13 +262,13 @@ class ScriptVariables:
             if torch.is_grad_enabled() and any(model.training for model in self._seat.keeper.models):
                 if not self._has_named_loader and self._calls.restart and self._seat.step_number:
                     reason = "a loader that is read within another one's epoch begins anew"
-                    self._shortfalls.add([f"the batches of loader {loader}"], reason, can_keep=False)
+                    self._report.add([f"the batches of loader {loader}"], reason, suggests_keep=False)
                     self._has_named_loader = True
                     self.warn()
                 self._forbid_replay()
             return
         if self._is_starting and self.pending is None and loader not in self._only_read:
-            self._end_start(loop)
+            self._before_first_real_batch(loop)
         loop.batches += 1
         loop.is_waiting = False
 
@@ -280,11 +280,11 @@ class ScriptVariables:
             loop.stepped_at = loop.batches
             self._stepped_in[loop.loader] = loop.epoch
             if self.pending is not None and loop.is_real and not loop.is_waiting:
-                self._give_up()
+                self._drop_pending_snapshot()
         elif self._is_starting and not self._ordinals and self._seat.step_number:
             self._is_starting = False
             reason = "they begin anew, as its main thread loops over no wrapped loader; only run.step continues"
-            self._shortfalls.add([ALL], reason, can_keep=False)
+            self._report.add([ALL], reason, suggests_keep=False)
             self.warn()
 
     def _forbid_replay(self) -> None:
@@ -297,7 +297,7 @@ class ScriptVariables:
             return
         loop.is_waiting = True
         if self._before_first_step is not None and loop.stepped_at is not None:
-            self._end_first_step(self._before_first_step)
+            self._warn_after_first_step(self._before_first_step)
         budget = self._saver.budget
         is_due = self._is_urgent or self._must_save or (budget.may_be_due and budget.is_due(self._seat.step_number))
         if is_due and not self._reads_ahead and self._saver.is_between_steps(loop):
@@ -356,7 +356,7 @@ class ScriptVariables:
 
     # --- a restarted script begins to train ---
 
-    def _end_start(self, loop: BatchLoop) -> None:
+    def _before_first_real_batch(self, loop: BatchLoop) -> None:
         if self._is_new:
             if copied := self._peers.copy_from_peer(loop.loader):
                 self._seat.tell(f"note: worker {self._seat.rank} is new, and has copied {copied}", "note")
@@ -370,29 +370,29 @@ class ScriptVariables:
 
     def _note_outdated(self, saved: SavedVariables) -> None:
         self._is_outdated = True
-        self._shortfalls.add(self._names_in(saved), OUTDATED)
+        self._report.add(self._names_in(saved), OUTDATED)
 
-    def _end_first_step(self, before: Described) -> None:
+    def _warn_after_first_step(self, before: Described) -> None:
         changed = changed_between(before, self._variables.look().live_variables(in_body=True))
-        self._shortfalls.add([name_of(path) for path, _, _ in changed], OUTDATED)
+        self._report.add([name_of(path) for path, _, _ in changed], OUTDATED)
         self._before_first_step, self._is_outdated = None, False
         self.warn()
 
-    def _give_up(self) -> None:
+    def _drop_pending_snapshot(self) -> None:
         assert self.pending is not None
-        self._shortfalls.add(self._names_in(self.pending), "saved in a loop that the script has not come to")
+        self._report.add(self._names_in(self.pending), "saved in a loop that the script has not come to")
         self.pending = None
         self.warn()
 
     def finish(self) -> None:
         """Called when the script has ended."""
         if self.pending is not None and not self._seat.over:
-            self._give_up()
+            self._drop_pending_snapshot()
         self.warn()
 
     def warn(self) -> None:
-        self.before_warning(self._shortfalls)
+        self.before_warning(self._report)
         is_resumed = self._calls.restart == RESUMED  # all workers of a resumed run tend to have the same to say
         who = "the resumed script" if is_resumed else f"the script of worker {self._seat.rank}"
-        if text := self._shortfalls.take_warning(who):
+        if text := self._report.take_warning(who):
             self._seat.tell(text, messages.ONCE if is_resumed else "alarm")

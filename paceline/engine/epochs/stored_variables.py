@@ -133,7 +133,7 @@ class StoredVariables:
 
     def current_epoch(self, loader: int) -> int:
         catching_up = self._catching_up
-        return catching_up.replayed_epochs(loader) if catching_up.is_muted else self.epoch_of(loader)
+        return catching_up.num_replayed_epochs(loader) if catching_up.is_muted else self.epoch_of(loader)
 
     def missed_batches(self) -> int | None:
         if self._header is None:

@@ -21,8 +21,8 @@ from paceline.engine.variables.frames import running_scopes
 from paceline.engine.variables.generators import global_generators, set_generator_state
 from paceline.engine.variables.loop_positions import library_of_loop, restore_loop_positions
 from paceline.engine.variables.nodes import Path, Value, ValueNode
+from paceline.engine.variables.restore_report import RestoreReport, name_of, names_in
 from paceline.engine.variables.saved_variables import SavedVariables, source_checksum
-from paceline.engine.variables.shortfalls import Shortfalls, name_of, names_in
 
 OUTDATED = "restored from another batch than the one at which training continues"
 
@@ -40,14 +40,14 @@ class VariableRestorer:
         loop: BatchLoop,
         variables: Variables,
         keeper: Keeper,
-        shortfalls: Shortfalls,
+        report: RestoreReport,
         *,
         missed: int,
         rereads: bool,
         muted: Callable[[], ExitStack],
     ) -> None:
         self._saved, self._loop, self._variables, self._keeper = saved, loop, variables, keeper
-        self._shortfalls, self._missed, self.rereads, self._new_muted = shortfalls, missed, rereads, muted
+        self._report, self._missed, self.rereads, self._new_muted = report, missed, rereads, muted
         self.left = missed  # batches still to replay
         self.batches = 0  # how many batches of this loop the script's variables have seen
         # The global generators' states before training; empty if they must stay as they are.
@@ -73,7 +73,7 @@ class VariableRestorer:
         if self._before_reading is not None:  # the loader has begun its epoch anew, as a sampler that shuffles does
             spared = [path for path, _, _ in changed_between(self._before_reading, variables.look().live_variables())]
         self._before_reading = None
-        self._shortfalls.add_failures(variables.apply(self._applicable(), resets=True, spared=spared))
+        self._report.add_failures(variables.apply(self._applicable(), resets=True, spared=spared))
         if self.initial_random:
             states = zip_longest(self._saved.generators, self.initial_random)
             for generator, (state, initial) in zip(global_generators(), states, strict=False):
@@ -97,7 +97,7 @@ class VariableRestorer:
                 applicable.append(change)
             else:
                 reason = f"begins with {initial!r:.40} in the edited script, so its saved value is not used"
-                self._shortfalls.add([name_of(change.path)], reason, can_keep=False)
+                self._report.add([name_of(change.path)], reason, suggests_keep=False)
         return applicable
 
     def restore(self, *, can_read_loops: bool = True) -> None:
@@ -105,15 +105,15 @@ class VariableRestorer:
         self.is_restored = True
         if self.kept_state is not None:
             lost = self.kept_state.load(self._saved.kept_state or {}, with_settings=not self._missed)
-            self._shortfalls.add(lost, "not in the snapshot, and no other worker is left to copy from")
+            self._report.add(lost, "not in the snapshot, and no other worker is left to copy from")
         self.batches = self._loop.batches = self._saved.batches
         if can_read_loops:
             scopes, is_within = running_scopes(), self._loop.is_real and self.batches > 0
             loops = restore_loop_positions(scopes, self._saved.positions, is_within_epoch=is_within)
-            self._shortfalls.add(loops, "has other numbers", can_keep=False)
+            self._report.add(loops, "has other numbers", suggests_keep=False)
             if library := library_of_loop(scopes):
-                self._shortfalls.add(
-                    [f"what {library} counts"], "only the script's own variables are restored", can_keep=False
+                self._report.add(
+                    [f"what {library} counts"], "only the script's own variables are restored", suggests_keep=False
                 )
 
     def replay(self, batch: Any, *, is_dummy: bool) -> Generator[Any, None, bool]:
@@ -144,10 +144,10 @@ class VariableRestorer:
         if self._before_dummy is not None:
             changed = changed_between(self._before_dummy, self._variables.look().live_variables(in_body=True))
             reason = "changed by a dummy batch, as the other workers had trained on the whole epoch"
-            self._shortfalls.add([name_of(path) for path, _, _ in changed], reason, can_keep=False)
+            self._report.add([name_of(path) for path, _, _ in changed], reason, suggests_keep=False)
         if self.left:
             self.left = 0
-            self._shortfalls.add(names_in(self._saved.changes), OUTDATED)
+            self._report.add(names_in(self._saved.changes), OUTDATED)
 
     def _end_replay(self) -> None:
         if self._muted is None:
@@ -162,7 +162,7 @@ class VariableRestorer:
             names += self.kept_state.differing(self.kept_state.take(), replayed)
             self.kept_state.load(replayed, with_settings=False)
         how = "newer weights" if self.rereads else "newer weights and other data"
-        self._shortfalls.add(names, f"the last batches before the interruption were computed again, with {how}")
+        self._report.add(names, f"the last batches before the interruption were computed again, with {how}")
         self._before_replay = {}
 
     def _is_exact(self, old: Value, new: Value, count: int) -> bool:

@@ -28,7 +28,7 @@ class BatchLoop:
 
     loader: int
     epoch: int
-    ordinal: int  # how many loops over the loader this epoch had before, such as a look at one batch
+    ordinal: int  # how many loops over the loader this epoch had before, such as a peek at one batch
     is_real: bool  # False if the script only repeats a finished epoch, or training is over
     is_for: bool = True  # False if the script takes the batches by ``next``
     batches: int = 0  # how many the script has got, also before a restart
@@ -42,7 +42,7 @@ class BatchLoop:
 
 
 class VariableSaver:
-    """``tell`` shows the user a warning."""
+    """Serializes the script's changed variables, up to ``limit_bytes``. ``tell`` prints a warning for the user."""
 
     def __init__(
         self,

@@ -6,7 +6,6 @@ from __future__ import annotations
 import hashlib
 import os
 import time
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -22,7 +21,6 @@ DOCUMENT = "script"  # each checkpoint has the snapshot, without contents, in th
 PROGRAM = (".py", *SETTINGS)  # suffixes of the files that decide what a script does; other files count as data
 WRITTEN = "written"  # the mark of a file that the run has written
 _MARKS = ".file-marks"
-_MOST_NAMED = 8  # how many files a message lists
 
 
 class FileSnapshot(msgspec.Struct, frozen=True):
@@ -135,9 +133,3 @@ def _is_newer(path: str, snapshot: FileSnapshot) -> bool:
     with suppress(OSError):
         return os.stat(path).st_ctime_ns > snapshot.taken_ns
     return False
-
-
-def listed(names: Sequence[str]) -> str:
-    """Returns the first names for a message, and how many more there are."""
-    more = len(names) - _MOST_NAMED
-    return ", ".join(names[:_MOST_NAMED]) + (f" and {more} more" if more > 0 else "")

@@ -124,7 +124,7 @@ class SnapshotReads:
                 return None  # an earlier worker on this machine may have written the file, and could leave no mark
         return self._snapshot.contents.get(key)
 
-    def _given(self, file: object) -> bytes | None:
+    def _replacement_content(self, file: object) -> bytes | None:
         """Returns the snapshot's content if it replaces the file's, and tells the user. Else returns None."""
         path = self._path(file)
         if path is None or (content := self._content(path)) is None or not self._quietly(self._differs, path):
@@ -132,7 +132,7 @@ class SnapshotReads:
         is_there, key = _version(path) is not None, self._keys[path]
         if is_there or not self._is_code(path):
             what = f"{self._shown(key)} {'is different' if is_there else 'is missing'} where {self._who} runs"
-            self._say(key, f"note: {what}; {self._who} gets the file as it was when the run started")
+            self._notify_once(key, f"note: {what}; {self._who} gets the file as it was when the run started")
         return content
 
     # --- imports ---
@@ -147,7 +147,7 @@ class SnapshotReads:
             return path_stats(loader, path)
 
         def data(loader: SourceFileLoader, path: str) -> bytes:
-            return get_data(loader, path) if (content := self._given(path)) is None else content
+            return get_data(loader, path) if (content := self._replacement_content(path)) is None else content
 
         def code(path: str) -> Any:
             return open_code(path) if (content := self._source(path)) is None else io.BytesIO(content)
@@ -156,7 +156,7 @@ class SnapshotReads:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
 
     def _source(self, file: str) -> bytes | None:
-        """Like ``_given``, for a file that Python is about to run. Makes tracebacks show the lines that run."""
+        """Returns ``_replacement_content`` of a module, and puts it into ``linecache`` for tracebacks."""
         path = self._path(file)
         if path is None or self._keys[path] not in self._snapshot.contents:
             if is_users(file):
@@ -168,7 +168,7 @@ class SnapshotReads:
             with suppress(SyntaxError, UnicodeDecodeError):
                 # Without a time of modification, linecache never reads the file again.
                 linecache.cache[file] = (len(content), None, io.StringIO(decode_source(content)).readlines(), file)
-        return self._given(file)
+        return self._replacement_content(file)
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Finds the snapshot's modules that this machine lacks. Part of ``sys.meta_path``."""
@@ -193,7 +193,7 @@ class SnapshotReads:
 
         @wraps(plain_open)
         def snapshot_open(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-            content = self._given(file) if {*mode} <= {*"rbt"} else None
+            content = self._replacement_content(file) if {*mode} <= {*"rbt"} else None
             if content is None:
                 return plain_open(file, mode, *args, **kwargs)
             opened = plain_open(_in_memory(content), mode, *args, **kwargs)
@@ -218,11 +218,11 @@ class SnapshotReads:
         os.stat = snapshot_stat
 
     def _audit_hook(self) -> Callable[[str, tuple[Any, ...]], None]:
-        def hear(event: str, args: tuple[Any, ...]) -> None:
+        def audit_hook(event: str, args: tuple[Any, ...]) -> None:
             if event in _EVENTS and not getattr(self._inside, "is_busy", False):
-                self._quietly(self._hear, event, args)
+                self._quietly(self._on_file_event, event, args)
 
-        return hear
+        return audit_hook
 
     def _quietly(self, function: Callable[..., Any], *args: Any) -> Any:
         """Calls a function, while the audit hook ignores this thread. Returns None for a path that is invalid."""
@@ -234,7 +234,7 @@ class SnapshotReads:
         finally:
             self._inside.is_busy = was_busy
 
-    def _hear(self, event: str, args: tuple[Any, ...]) -> None:
+    def _on_file_event(self, event: str, args: tuple[Any, ...]) -> None:
         """Called before Python opens, renames or deletes a file."""
         if event == "os.remove" and args[1] not in (None, -1):
             return  # the name is relative to another folder, as within ``shutil.rmtree``
@@ -252,7 +252,7 @@ class SnapshotReads:
 
     def _writes(self, file: str) -> None:
         if (path := self._path(file)) is None:
-            if len(self._marks) < _MOST_MARKS and (key := self._unlisted(file)) is not None:
+            if len(self._marks) < _MOST_MARKS and (key := self._key_outside_snapshot(file)) is not None:
                 self._set(WRITTEN, key)
         elif self._keys[path] in self._imported:
             self._regenerated.add(self._keys[path])  # a new process runs the old version first, as this one has
@@ -263,7 +263,7 @@ class SnapshotReads:
         """Warns if the process is about to read a file that is not as it was when the run started."""
         if (path := self._path(file)) is None:
             # Only a change before this process started is certain to make it differ from the others.
-            key = self._unlisted(file)
+            key = self._key_outside_snapshot(file)
             if key is None or not (key.endswith(".py") or key.startswith(self._snapshot.folder + os.sep)):
                 return
             if not self._snapshot.taken_ns < _stat(file).st_mtime_ns < self._started_ns:
@@ -287,17 +287,19 @@ class SnapshotReads:
                 self._set(_REREAD, key)
         what = f"{self._who} reads {self._shown(key)}, which is not as it was when the run started"
         fix = "if workers must agree on this file, give all the same one, and change only a copy while they train"
-        self._say(key, warning(what, why=why, fix=fix))
+        self._notify_once(key, warning(what, why=why, fix=fix))
 
-    def _unlisted(self, file: str) -> str | None:
+    def _key_outside_snapshot(self, file: str) -> str | None:
         """Returns the key that a module or settings file of the user would have in the snapshot; None for others."""
         if not file.endswith(PROGRAM):
             return None
         path = Path(os.path.abspath(file))
         relative = os.path.relpath(path, self._folder)
         is_hidden = any(part.startswith(".") and part != ".." for part in relative.split(os.sep))
-        is_ours = self._directory is not None and path.is_relative_to(self._directory)
-        if is_hidden or is_ours or not is_users(str(path)) or "torchinductor" in relative:  # torch.compile's cache
+        is_in_run_directory = self._directory is not None and path.is_relative_to(self._directory)
+        if (
+            is_hidden or is_in_run_directory or not is_users(str(path)) or "torchinductor" in relative
+        ):  # torch.compile's cache
             return None
         return os.path.normpath(os.path.join(self._snapshot.folder, relative))
 
@@ -325,7 +327,7 @@ class SnapshotReads:
     def _shown(self, key: str) -> str:
         return os.path.relpath(key, self._snapshot.folder)
 
-    def _say(self, key: str, text: str) -> None:
+    def _notify_once(self, key: str, text: str) -> None:
         """Tells the user once for each file. Other threads, and processes of a DataLoader, write to the log."""
         if not self._set(f"{_TOLD}-{text.partition(':')[0]}", key):
             return

@@ -17,15 +17,17 @@ _LIBRARY = f"{Path(os.__file__).parent}{os.sep}"
 def user_traceback(error: BaseException) -> str:
     """Returns the traceback without the frames of paceline that called the user's code."""
     told = TracebackException.from_exception(error)
-    if len(told.stack) > 1 and told.stack[0].filename == "<string>" and is_ours(told.stack[1].filename):
+    if len(told.stack) > 1 and told.stack[0].filename == "<string>" and is_paceline_file(told.stack[1].filename):
         del told.stack[0]  # the ``python -c`` that starts a worker on another machine
     files = [frame.filename for frame in told.stack]
     users = [place for place, file in enumerate(files) if is_users(file)]
-    others = [place for place, file in enumerate(files) if not is_ours(file)]
+    others = [place for place, file in enumerate(files) if not is_paceline_file(file)]
     if not others and isinstance(error, SyntaxError):
         return "".join(told.format_exception_only())  # a syntax error in the script itself
     cut = max(users[-1:] + others[:1], default=0)
-    told.stack[:] = [frame for place, frame in enumerate(told.stack) if place >= cut or not is_ours(files[place])]
+    told.stack[:] = [
+        frame for place, frame in enumerate(told.stack) if place >= cut or not is_paceline_file(files[place])
+    ]
     return "".join(told.format())
 
 
@@ -36,13 +38,13 @@ def user_line(error: BaseException) -> str:
     return f"line {frame.lineno} of {Path(frame.filename).name}"
 
 
-def is_ours(file: str) -> bool:
+def is_paceline_file(file: str) -> bool:
     return file.startswith("<frozen runpy>") or (file.startswith(_PACKAGE) and not file.startswith(_EXAMPLES))
 
 
 def is_users(file: str) -> bool:
     """True for a file of the user's project. False for files of Python and of installed packages."""
-    return not (is_ours(file) or file.startswith(("<frozen", _LIBRARY)) or f"-packages{os.sep}" in file)
+    return not (is_paceline_file(file) or file.startswith(("<frozen", _LIBRARY)) or f"-packages{os.sep}" in file)
 
 
 @cache

@@ -56,7 +56,7 @@ def liveness(code: CodeType, offset: int) -> Liveness:
 
 
 @cache
-def open_loops(code: CodeType, offset: int) -> tuple[Loop, ...]:
+def enclosing_loops(code: CodeType, offset: int) -> tuple[Loop, ...]:
     """Returns the ``for`` loops around the instruction at ``offset``, outermost first."""
     graph = _graph(code)
     start = next(index for index, one in enumerate(graph.instructions) if one.opname == "RESUME")
@@ -119,7 +119,7 @@ def instruction_start(code: CodeType, offset: int) -> int:
 
 
 class _ControlFlow:
-    """A function's instructions, and for each the indices of those that can follow it."""
+    """The control-flow graph of a function's bytecode. Instructions are referred to by their index."""
 
     def __init__(self, code: CodeType) -> None:
         self.instructions = list(dis.get_instructions(code))

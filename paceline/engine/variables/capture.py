@@ -31,7 +31,7 @@ from paceline.engine.variables.frames import is_users_code, locals_of
 from paceline.engine.variables.generators import GENERATORS, generator_state
 from paceline.engine.variables.iterators import COUNTERS, position
 from paceline.engine.variables.nodes import Value, ValueNode
-from paceline.engine.variables.pandas_tables import encode_table, is_table, table_checksum
+from paceline.engine.variables.pandas_tables import encode_pandas, is_pandas_type, pandas_checksum
 
 _SMALL_BYTES = 1 << 13  # the first look copies tensors up to this size, which includes a generator's state
 _WIDE, _NARROW = 500, 32  # the first look reads containers up to this length; the second limit holds within long ones
@@ -137,7 +137,7 @@ class Capture:
             return make(nodes.IGNORED)
         if issubclass(kind, _ARRAYS):
             return self._of_tensor(value, make, in_full=width is None)
-        if is_table(kind):
+        if is_pandas_type(kind):
             return self._of_table(value, make, in_full=width is None)
         if issubclass(kind, _LEAVES) and (leaf := _of_leaf(value, make)) is not None:
             return leaf
@@ -198,10 +198,10 @@ class Capture:
         return make(kind, details=details, data=bytes_of(value).data if in_full else bytes_of(value).tobytes())
 
     def _of_table(self, table: Any, make: partial[ValueNode], *, in_full: bool) -> ValueNode:
-        if in_full and (data := encode_table(table)) is not None:
+        if in_full and (data := encode_pandas(table)) is not None:
             self._spend(len(data))
             return make(nodes.TABLE, data=data)
-        return make(nodes.OPAQUE if in_full else nodes.TABLE, checksum=table_checksum(table))
+        return make(nodes.OPAQUE if in_full else nodes.TABLE, checksum=pandas_checksum(table))
 
     def _index_of_wrapped(self, tensor: torch.Tensor) -> int | None:
         """Returns which wrapped tensor this one shares all its values with, as in ``state_dict()``. Returns -1 for

@@ -31,7 +31,7 @@ class VariableChange(msgspec.Struct, array_like=True, frozen=True):
     is_saved: bool = True  # False if the size limit has left only checksums, which can be compared
 
 
-class Look:
+class VariablesView:
     """The script's variables at one moment. It keeps their values alive, so do not store it."""
 
     def __init__(self, scopes: dict[str, Scope], capture: Capture) -> None:
@@ -80,10 +80,10 @@ class Variables:
             values = look.capture.values.items()
             self._tensors.update({key: one for key, one in values if issubclass(type(one), torch.Tensor | np.ndarray)})
 
-    def look(self) -> Look:
-        return Look(self._modules | running_scopes(), self._new_capture())
+    def look(self) -> VariablesView:
+        return VariablesView(self._modules | running_scopes(), self._new_capture())
 
-    def changes(self, look: Look, limit_bytes: int) -> list[VariableChange]:
+    def changes(self, look: VariablesView, limit_bytes: int) -> list[VariableChange]:
         """Returns all changes. A variable is saved whole or not at all, but for its scalars; the smallest go first."""
         by_variable = defaultdict[Path, list[tuple[Path, Value, Value]]](list)
         for difference in self._differences(look):
@@ -103,7 +103,7 @@ class Variables:
                 )
         return found
 
-    def _differences(self, look: Look) -> Iterator[tuple[Path, Value, Value]]:
+    def _differences(self, look: VariablesView) -> Iterator[tuple[Path, Value, Value]]:
         now_s, seen = time.time(), set[int]()
         unused = {name: scope.liveness.unused for name, scope in look.scopes.items()}
         for key, now in look.live_variables().items():
@@ -128,7 +128,7 @@ class Variables:
         for path, initial, _ in list(self._differences(look)) if resets else ():
             is_saved = any(path[:length] in paths for length in range(2, len(path) + 1))
             if not is_saved and not any(nodes.overlaps(path, one) for one in spared):
-                restorer.put(path, _marked_in_place(initial, look.capture))
+                restorer.put(path, _with_in_place_flags(initial, look.capture))
         failures = {path: REPLAYED for path, reason in restorer.failures.items() if reason == TOO_LARGE}
         restorer = Restorer(look.scopes, look.capture)
         for change in changes:
@@ -153,11 +153,11 @@ def changed_between(before: Described, after: Mapping[tuple[str, str], Value]) -
         yield from nodes.differences(key, before.get(key, MISSING), now, seen)
 
 
-def _marked_in_place(initial: Value, capture: Capture) -> Value:
+def _with_in_place_flags(initial: Value, capture: Capture) -> Value:
     """Marks the parts of an initial value whose objects the script's variables still hold."""
     if not isinstance(initial, ValueNode):
         return initial
-    items = [_marked_in_place(item, capture) for item in initial.items]
+    items = [_with_in_place_flags(item, capture) for item in initial.items]
     return msgspec.structs.replace(initial, items=items, in_place=initial.identity in capture.values)
 
 

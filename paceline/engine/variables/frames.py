@@ -15,8 +15,8 @@ from functools import cache
 from types import CellType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
-from paceline.engine.process.user_traceback import is_ours, is_users, is_users_module
-from paceline.engine.variables.bytecode import Liveness, catches_stop, liveness, needs_item, open_loops
+from paceline.engine.process.user_traceback import is_paceline_file, is_users, is_users_module
+from paceline.engine.variables.bytecode import Liveness, catches_stop, enclosing_loops, liveness, needs_item
 
 _WORD = ctypes.sizeof(ctypes.c_void_p)
 CAN_READ_STACK = sys.implementation.name == "cpython" and sys.version_info < (3, 15)
@@ -113,7 +113,7 @@ def _users_frames() -> Iterator[tuple[FrameType, tuple[FrameType, ...]]]:
             callees = ()
             if code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
                 return
-        elif not is_ours(code.co_filename):
+        elif not is_paceline_file(code.co_filename):
             callees = (frame, *callees)
         elif code.co_name == "run_program":  # the frames beneath belong to the process that has forked this worker
             return
@@ -149,7 +149,7 @@ def loop_iterators(frame: FrameType) -> list[Any]:
     if not CAN_READ_STACK or frame.f_lasti < 0:
         return []
     first = len(_local_names(frame.f_code))
-    return _slots(frame, [first + loop.slot for loop in open_loops(frame.f_code, frame.f_lasti)])
+    return _slots(frame, [first + loop.slot for loop in enclosing_loops(frame.f_code, frame.f_lasti)])
 
 
 UNSET: Any = type("Unset", (), {"__repr__": lambda _: "UNSET"})()  # stands for a variable that has no value

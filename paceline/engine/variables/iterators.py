@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from types import GeneratorType
 from typing import Any
 
-from paceline.engine.process.user_traceback import is_ours
+from paceline.engine.process.user_traceback import is_paceline_file
 from paceline.engine.variables.frames import is_users_code, loop_iterators
 
 _RANGE: type = type(iter(range(0)))
@@ -20,25 +20,25 @@ _SOURCE, _NEXT, _STOP, _STEP, _TAKEN = range(5)  # the fields of CPython's ``isl
 EXHAUSTED = 2**63 - 1  # the position of an iterator that has no item left
 
 
-def parts_of(iterator: Any) -> Iterator[Any]:
+def nested_iterators(iterator: Any) -> Iterator[Any]:
     """Yields the iterator, and those from which it takes its items. Looks into a library's generator, such as tqdm's,
     unless that is running."""
     yield iterator
     if type(iterator) is enumerate:
-        yield from parts_of(iterator.__reduce__()[1][0])
+        yield from nested_iterators(iterator.__reduce__()[1][0])
     elif type(iterator) in _ADAPTERS:
         for held in gc.get_referents(iterator):
             for one in held if type(held) is tuple else (held,):
                 if type(one) in (*COUNTERS, *_ADAPTERS, GeneratorType):
-                    yield from parts_of(one)
+                    yield from nested_iterators(one)
     elif type(iterator) is GeneratorType and iterator.gi_frame and _waits_in_library(iterator):
         for one in loop_iterators(iterator.gi_frame):
-            yield from parts_of(one)
+            yield from nested_iterators(one)
 
 
 def _waits_in_library(generator: GeneratorType[Any, Any, Any]) -> bool:
     code = generator.gi_code
-    return generator.gi_suspended and not (is_users_code(code) or is_ours(code.co_filename))
+    return generator.gi_suspended and not (is_users_code(code) or is_paceline_file(code.co_filename))
 
 
 def position(counter: Any) -> int:
@@ -57,7 +57,7 @@ def position(counter: Any) -> int:
     return int(index[0]) if index else EXHAUSTED
 
 
-def advance(counter: Any, target: int) -> bool:
+def set_position(counter: Any, target: int) -> bool:
     """Moves one of the ``COUNTERS`` to the position ``target``. Returns False if it is beyond that position. An
     ``enumerate`` or ``islice`` only changes its count: it takes no items, and may be waiting for one."""
     now = position(counter)

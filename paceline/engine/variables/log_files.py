@@ -15,11 +15,11 @@ from functools import partial, update_wrapper
 from types import FrameType
 from typing import IO, Any
 
-from paceline.engine.process.user_traceback import is_ours
+from paceline.engine.process.user_traceback import is_paceline_file
 
 _MOST_FILES = 100
 _OWN_FOLDER, _PYTHON_FOLDER = (os.path.dirname(file) + os.sep for file in (__file__, os.__file__))
-_WRAPPERS = tuple(f"{_OWN_FOLDER}{name}.py" for name in ("log_files", "made_folders", "repeated_writes"))
+_WRAPPERS = tuple(f"{_OWN_FOLDER}{name}.py" for name in ("log_files", "made_folders", "write_protection"))
 
 
 class LogFiles:
@@ -94,7 +94,7 @@ def is_called_by_script() -> bool:
         file = frame.f_code.co_filename
         is_pythons = file.startswith(("<frozen", _PYTHON_FOLDER)) and f"-packages{os.sep}" not in file
         if not is_pythons and file not in _WRAPPERS:
-            return not is_ours(file)
+            return not is_paceline_file(file)
         frame = frame.f_back
     return True
 

@@ -7,9 +7,9 @@ import itertools
 from collections.abc import Iterator, Mapping
 from typing import Any, TypeAlias
 
-from paceline.engine.variables.bytecode import Loop, instruction_start, liveness, open_loops, targets_of
+from paceline.engine.variables.bytecode import Loop, enclosing_loops, instruction_start, liveness, targets_of
 from paceline.engine.variables.frames import CAN_READ_STACK, Scope, loop_iterators
-from paceline.engine.variables.iterators import COUNTERS, advance, parts_of, position
+from paceline.engine.variables.iterators import COUNTERS, nested_iterators, position, set_position
 
 # Scope -> for each of its loops, outermost first, the position of each iterator that counts.
 Positions: TypeAlias = dict[str, list[list[int]]]
@@ -30,7 +30,7 @@ def restore_loop_positions(scopes: Mapping[str, Scope], saved: Positions, *, is_
     for name, scope in scopes.items():
         for (loop, parts), targets in zip(_loops(scope), saved.get(name, ()), strict=False):
             counters = [part for part in parts if type(part) in COUNTERS]
-            is_moved = len(counters) == len(targets) and all([*map(advance, counters, targets)])
+            is_moved = len(counters) == len(targets) and all([*map(set_position, counters, targets)])
             # ``zip`` has taken its number for this batch already.
             is_late = zip in map(type, parts) and any(type(one) not in _ONLY_COUNT for one in counters)
             if not is_moved or (is_within_epoch and is_late and _takes_item(scope, loop)):
@@ -45,7 +45,7 @@ def without_epoch(scopes: Mapping[str, Scope], saved: Positions) -> tuple[set[tu
     for name, scope in reversed([*scopes.items()]):
         if (frame := scope.frame) is None:
             continue
-        outer = [loop for loop in open_loops(frame.f_code, frame.f_lasti) if not _takes_item(scope, loop)]
+        outer = [loop for loop in enclosing_loops(frame.f_code, frame.f_lasti) if not _takes_item(scope, loop)]
         kept[name] = saved.get(name, [])[: len(outer)]
         if outer:
             return names | {(name, one) for one in liveness(frame.f_code, outer[-1].offset).dead_in_body}, kept
@@ -59,7 +59,7 @@ def loop_targets(scopes: Mapping[str, Scope]) -> set[tuple[str, str]]:
     return {
         (name, target)
         for name, frame in frames.items()
-        for loop in open_loops(frame.f_code, frame.f_lasti)
+        for loop in enclosing_loops(frame.f_code, frame.f_lasti)
         for target in targets_of(frame.f_code, loop)
     }
 
@@ -69,7 +69,7 @@ def is_in_for(scopes: Mapping[str, Scope]) -> bool:
     scope = next((scope for scope in reversed([*scopes.values()]) if scope.frame is not None), None)
     if scope is None or scope.frame is None:
         return False
-    return any(_takes_item(scope, loop) for loop in open_loops(scope.frame.f_code, scope.frame.f_lasti))
+    return any(_takes_item(scope, loop) for loop in enclosing_loops(scope.frame.f_code, scope.frame.f_lasti))
 
 
 def library_of_loop(scopes: Mapping[str, Scope]) -> str:
@@ -86,10 +86,10 @@ def _loops(scope: Scope) -> Iterator[tuple[Loop, list[Any]]]:
     of libraries, as in ``tqdm(enumerate(loader))``."""
     if (frame := scope.frame) is None:
         return
-    for loop, iterator in zip(open_loops(frame.f_code, frame.f_lasti), loop_iterators(frame), strict=False):
+    for loop, iterator in zip(enclosing_loops(frame.f_code, frame.f_lasti), loop_iterators(frame), strict=False):
         callees = scope.callees if _takes_item(scope, loop) else ()
         inner = (one for callee in callees for one in loop_iterators(callee))
-        yield loop, [part for one in (iterator, *inner) for part in parts_of(one)]
+        yield loop, [part for one in (iterator, *inner) for part in nested_iterators(one)]
 
 
 def _takes_item(scope: Scope, loop: Loop) -> bool:

@@ -16,12 +16,12 @@ _SAVED_CELLS = 100_000
 _PLAIN_DTYPES = ("bool", "int", "uint", "float", "object", "str")
 
 
-def is_table(kind: type) -> bool:
+def is_pandas_type(kind: type) -> bool:
     pandas = sys.modules.get("pandas")
     return pandas is not None and kind in (pandas.DataFrame, pandas.Series)
 
 
-def table_checksum(table: Any) -> int:
+def pandas_checksum(table: Any) -> int:
     shape = table.shape
     if table.size > _COMPARED_CELLS:
         counts = zip(shape, (_SAMPLED_ROWS, _SAMPLED_COLUMNS), strict=False)
@@ -31,7 +31,7 @@ def table_checksum(table: Any) -> int:
     return zlib.crc32(msgspec.msgpack.encode(content, enc_hook=checksum))
 
 
-def encode_table(table: Any) -> bytes | None:
+def encode_pandas(table: Any) -> bytes | None:
     """Returns None if the table is large, or has other labels or cells than numbers and texts."""
     if table.size > _SAVED_CELLS:
         return None
@@ -43,7 +43,7 @@ def encode_table(table: Any) -> bytes | None:
     return msgspec.msgpack.encode((parts[: table.ndim], parts[table.ndim :]))
 
 
-def decode_table(data: bytes) -> Any:
+def decode_pandas(data: bytes) -> Any:
     """Raises KeyError if the script has not imported pandas."""
     pandas = sys.modules["pandas"]
     labels, parts = msgspec.msgpack.decode(data)

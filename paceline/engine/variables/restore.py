@@ -24,9 +24,9 @@ from paceline.engine.variables.attributes import attributes_of, has_plain_attrib
 from paceline.engine.variables.capture import CONTAINERS, Capture, type_name
 from paceline.engine.variables.frames import UNSET, Scope
 from paceline.engine.variables.generators import GENERATORS, new_generator, set_generator_state
-from paceline.engine.variables.iterators import COUNTERS, advance
+from paceline.engine.variables.iterators import COUNTERS, set_position
 from paceline.engine.variables.nodes import Path, Value, ValueNode
-from paceline.engine.variables.pandas_tables import decode_table
+from paceline.engine.variables.pandas_tables import decode_pandas
 
 _FACTORIES = {kind.__name__: kind for kind in (list, dict, set, int, float)}
 NOT_SAVED = "cannot be saved as plain data"
@@ -104,7 +104,7 @@ class Restorer:
             case nodes.TABLE:
                 return self._table(node, now if is_reusable and node.in_place else None)
             case nodes.COUNTER:
-                is_moved = type(now) in COUNTERS and is_alike and advance(now, int(node.details[0] or 0))
+                is_moved = type(now) in COUNTERS and is_alike and set_position(now, int(node.details[0] or 0))
                 return now if is_moved else self._fail(NOT_MADE, now)
             case nodes.GENERATOR:
                 return self._generator(node, now if is_reusable else None)
@@ -147,9 +147,9 @@ class Restorer:
 
     def _table(self, node: ValueNode, now: Any) -> Any:
         if now is None:
-            return decode_table(node.data)
+            return decode_pandas(node.data)
         self._filled.add(id(now))
-        now.__init__(decode_table(node.data))  # pandas has no public way to replace a table's content
+        now.__init__(decode_pandas(node.data))  # pandas has no public way to replace a table's content
         return now
 
     def _generator(self, node: ValueNode, now: Any) -> Any:
@@ -164,7 +164,7 @@ class Restorer:
             kind = self._classes.get(node.type_name)
             if kind is None or not has_plain_attributes(kind):
                 return self._fail(NOT_MADE, now)
-            now = self._new_object(kind)
+            now = self._new_instance(kind)
         self._filled.add(id(now))
         self._built[node.identity] = now
         before, saved = _parts(now), nodes.parts_by_key(node)
@@ -181,7 +181,7 @@ class Restorer:
         is_wrapped = isinstance(now, nn.Module) and not wrapped.isdisjoint(map(id, now.parameters()))
         return is_wrapped and not nodes.has_kind(node, nodes.WRAPPED)
 
-    def _new_object(self, kind: type) -> Any:
+    def _new_instance(self, kind: type) -> Any:
         if issubclass(kind, nn.Module):  # the script has copied a module, as by ``best = copy.deepcopy(model)``
             return copy.deepcopy(next(one for one in list(self._capture.values.values()) if type(one) is kind))
         return kind() if kind.__module__ in ("types", "argparse") else object.__new__(kind)

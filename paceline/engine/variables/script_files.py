@@ -11,8 +11,8 @@ from paceline.engine.process.context import Context
 from paceline.engine.variables import variable_files
 from paceline.engine.variables.log_files import LogFiles
 from paceline.engine.variables.made_folders import MadeFolders
-from paceline.engine.variables.repeated_writes import RepeatedWrites
 from paceline.engine.variables.saved_variables import SavedVariables
+from paceline.engine.variables.write_protection import WriteProtection
 
 
 class ScriptFiles:
@@ -20,13 +20,13 @@ class ScriptFiles:
 
     def __init__(self, directory: Path) -> None:
         self.logs, self._folders = LogFiles(), MadeFolders(directory)
-        self.writes: RepeatedWrites | None = None
+        self.writes: WriteProtection | None = None
 
-    def protect(self, saved: SavedVariables | None) -> RepeatedWrites:
+    def protect(self, saved: SavedVariables | None) -> WriteProtection:
         """Begins the protection, unless it has begun. Without a snapshot, it covers all files that exist."""
         if self.writes is None:
             logs, began_s = ((), 0.0) if saved is None else (saved.log_sizes, saved.training_began_s)
-            self.writes = RepeatedWrites(self.logs, self._folders, logs, began_s)
+            self.writes = WriteProtection(self.logs, self._folders, logs, began_s)
         return self.writes
 
 

@@ -73,7 +73,7 @@ class Trouble(msgspec.Struct, frozen=True, tag=13):
 CopyMessage = CopiedBytes | Coming | Complete | Trouble | VariablesPiece | VariablesRanks
 
 
-class _TimeShare:
+class _TransferThrottle:
     """Spaces out transfers, so that they take the fraction ``share`` of the time."""
 
     def __init__(self, share: float) -> None:
@@ -112,7 +112,10 @@ class CopySender(threading.Thread):
         self._rewritten, self._offsets = dict[str, bytes](), dict[str, int]()
         self._checkpoint: str | None = None  # name of the checkpoint that was sent last; "" if the run had none
         self._variables = VariablesSender(directory)
-        self._checkpoints_share, self._variables_share = _TimeShare(_CHECKPOINTS_SHARE), _TimeShare(_VARIABLES_SHARE)
+        self._checkpoints_share, self._variables_share = (
+            _TransferThrottle(_CHECKPOINTS_SHARE),
+            _TransferThrottle(_VARIABLES_SHARE),
+        )
         self._is_last = threading.Event()
         # True if another machine will continue the run: sends the last checkpoint, and no summary
         self.hands_over = False

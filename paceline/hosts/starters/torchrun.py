@@ -31,10 +31,10 @@ from msgspec.structs import replace
 
 from paceline.engine.process.context import Context
 from paceline.engine.process.devices import check_own
-from paceline.engine.process.file_snapshot import PROGRAM, file_changes, listed
+from paceline.engine.process.file_snapshot import PROGRAM, file_changes
 from paceline.engine.process.snapshot_reads import read_from
 from paceline.engine.worker.worker import Worker
-from paceline.errors import ConfigError, HostError, PacelineError, warning
+from paceline.errors import ConfigError, HostError, PacelineError, format_names, warning
 from paceline.hosts.adopted_worker import AdoptedWorker
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.remote_worker import RemoteWorker
@@ -139,7 +139,7 @@ def _compare_files(coordinator: TorchrunCoordinator, worker: RemoteWorker | Adop
     names = [name for name in edited if name.endswith(PROGRAM) or worker.job.data != "own"]
     is_first_here = "TORCHELASTIC_RUN_ID" not in os.environ or os.environ.get("LOCAL_RANK") == "0"
     if names and is_first_here:  # torchrun starts and restarts all ranks of a machine together
-        what = f"{who} has another version of {listed(names)} than rank 0 had when the run started"
+        what = f"{who} has another version of {format_names(names, most=8)} than rank 0 had when the run started"
         fix = "put the same files on all machines, and start again; edit only a copy while a job runs"
         worker.tell(warning(what, why=_ONLY_COMPARED, fix=fix))
     read_from(own, directory, who, worker.tell, why_not=_ONLY_COMPARED)

@@ -7,22 +7,23 @@ from collections.abc import Iterable, Mapping
 from paceline.engine.variables import restore
 from paceline.engine.variables.changes import VariableChange
 from paceline.engine.variables.nodes import Path
-from paceline.errors import warning
+from paceline.errors import format_names, warning
 
 ALL = "all its variables"
-_MOST_NAMES = 12
 
 
-class Shortfalls:
+class RestoreReport:
+    """The variables, loops and files that were not restored exactly, grouped by reason."""
+
     def __init__(self) -> None:
         self._names: dict[str, dict[str, None]] = {}  # reason -> names, in order
         self._to_keep: list[str] = []
 
-    def add(self, names: Iterable[str], reason: str, *, can_keep: bool = True) -> None:
-        """``can_keep``: False if ``run.keep`` would not help."""
+    def add(self, names: Iterable[str], reason: str, *, suggests_keep: bool = True) -> None:
+        """Records why these variables may differ. ``suggests_keep``: the warning advises ``run.keep`` for them."""
         for name in names:
             self._names.setdefault(reason, {})[name] = None
-            self._to_keep += [name] * (can_keep and " " not in name)
+            self._to_keep += [name] * (suggests_keep and " " not in name)
 
     def add_failures(self, failures: Mapping[Path, str]) -> None:
         for path, reason in failures.items():
@@ -34,7 +35,7 @@ class Shortfalls:
         if not found:
             return ""
         names = [name for own in found.values() for name in own]
-        why = "; ".join(f"{listed(own)}: {reason}" for reason, own in found.items())
+        why = "; ".join(f"{format_names(own)}: {reason}" for reason, own in found.items())
         fixes = ["a higher --save-variables"] if restore.TOO_LARGE in found else []
         if to_keep:
             holder, name = to_keep[0].removeprefix("self.").partition(".")[0], to_keep[0].rpartition(".")[2]
@@ -42,7 +43,7 @@ class Shortfalls:
                 f"before the loop, run.keep({holder}) if it has a state_dict, else kept = run.keep({name}=...)"
             )
         return warning(
-            f"{who} may differ from an uninterrupted run in {listed(names)}", why=why, fix="; or ".join(fixes)
+            f"{who} may differ from an uninterrupted run in {format_names(names)}", why=why, fix="; or ".join(fixes)
         )
 
 
@@ -54,9 +55,3 @@ def name_of(path: Path) -> str:
     """Returns the variable's name, with the first attribute or key if that is a public name."""
     is_public = len(path) > 2 and isinstance(path[2], str) and path[2].isidentifier() and path[2][0] != "_"
     return f"{path[1]}.{path[2]}" if is_public else str(path[1])
-
-
-def listed(names: Iterable[str]) -> str:
-    names = list(dict.fromkeys(names))
-    more = f" and {len(names) - _MOST_NAMES} more" if len(names) > _MOST_NAMES else ""
-    return ", ".join(names[:_MOST_NAMES]) + more

@@ -22,14 +22,14 @@ import torch
 
 from paceline.engine.variables.log_files import LogFiles, is_called_by_script
 from paceline.engine.variables.made_folders import MadeFolders, is_cache
-from paceline.engine.variables.shortfalls import Shortfalls
+from paceline.engine.variables.restore_report import RestoreReport
 
 NEW_FILE = "made anew by the restarted script, so results of finished epochs are missing there, or from dummy batches"
 _FILES = (stat.S_IFREG, stat.S_IFLNK)
 _CLOCK_SLACK_S = 0.02  # file times come from a clock that advances in ticks
 
 
-class RepeatedWrites:
+class WriteProtection:
     """Protects ``logs``, and the files that were written between ``began_s`` and now, while ``is_active()``. While
     ``is_repeating()`` finished epochs, it protects older files too. Call ``follow`` whenever the script may have caught
     up."""
@@ -68,7 +68,7 @@ class RepeatedWrites:
                         _redirect(file, os.open(path, access | os.O_APPEND | os.O_CREAT, 0o666))
         return not self._is_over
 
-    def name_new_files(self, shortfalls: Shortfalls) -> None:
+    def name_new_files(self, report: RestoreReport) -> None:
         """Names each new log and folder, and each new file that repeated epochs have written, once."""
         if self._created:
             logs = set(map(os.path.realpath, self._files.flushed_sizes()))
@@ -76,7 +76,7 @@ class RepeatedWrites:
             for path in paths:
                 del self._created[path]
             kept = [path for path in paths if os.path.lexists(path) and not is_cache(path)]
-            shortfalls.add(map(os.path.relpath, kept), NEW_FILE, can_keep=False)
+            report.add(map(os.path.relpath, kept), NEW_FILE, suggests_keep=False)
 
     # --- which files ---
 

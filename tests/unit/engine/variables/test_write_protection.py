@@ -12,8 +12,8 @@ import pytest
 import safetensors.torch
 import torch
 
+from paceline.engine.variables.restore_report import RestoreReport
 from paceline.engine.variables.script_files import ScriptFiles
-from paceline.engine.variables.shortfalls import Shortfalls
 
 REPLACED = {
     os: ("truncate", "remove", "unlink", "rename", "replace", "link", "symlink", "mkdir", "rmdir"),
@@ -44,14 +44,14 @@ def start(tmp_path, monkeypatch):
             for module, names in REPLACED.items():
                 for name in names:
                     patch.setattr(module, name, getattr(module, name))
-            files, shortfalls, variables = ScriptFiles(tmp_path), Shortfalls(), {"repeats": False, "is_behind": True}
+            files, report, variables = ScriptFiles(tmp_path), RestoreReport(), {"repeats": False, "is_behind": True}
             if is_restarted:
                 writes = files.protect(None)
                 writes.is_active, writes.is_repeating = lambda: variables["is_behind"], lambda: variables["repeats"]
             exec(IMPORTS + script, variables)
             if is_restarted:
-                writes.name_new_files(shortfalls)
-        return set(re.findall(r"[\w./]+", shortfalls.take_warning("").partition("\n")[0].partition(" run in ")[2]))
+                writes.name_new_files(report)
+        return set(re.findall(r"[\w./]+", report.take_warning("").partition("\n")[0].partition(" run in ")[2]))
 
     return run
 
