@@ -8,6 +8,7 @@ import traceback
 from functools import cache
 from pathlib import Path
 from traceback import TracebackException
+from types import FunctionType
 
 _PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
 _EXAMPLES = f"{_PACKAGE}examples{os.sep}"
@@ -45,6 +46,12 @@ def is_paceline_file(file: str) -> bool:
 def is_users(file: str) -> bool:
     """True for a file of the user's project. False for files of Python and of installed packages."""
     return not (is_paceline_file(file) or file.startswith(("<frozen", _LIBRARY)) or f"-packages{os.sep}" in file)
+
+
+def module_of(definition: type | FunctionType) -> str:
+    """Returns ``__module__``, or "builtins" if that is no string: Cython's function type has a descriptor there."""
+    module: object = definition.__module__
+    return module if isinstance(module, str) else "builtins"
 
 
 @cache

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
-from paceline.engine.process.user_traceback import is_users_module
+from paceline.engine.process.user_traceback import is_users_module, module_of
 from paceline.engine.variables.frames import UNSET, cell_value, is_users_code
 
 _PLAIN_CLASSES = (SimpleNamespace, argparse.Namespace, nn.Module, torch.amp.GradScaler)
@@ -33,7 +33,7 @@ def attributes_of(value: Any) -> dict[str, Any] | None:
     if kind is MethodType:
         return {"__self__": value.__self__}
     if issubclass(kind, type):
-        if not is_users_module(value.__module__):
+        if not is_users_module(module_of(value)):
             return None
         own = vars(value).items()
         return {name: one for name, one in own if not name.startswith(("__", "_abc")) and not _is_descriptor(one)}
@@ -65,9 +65,9 @@ def set_attribute(holder: Any, name: str, value: Any) -> None:
 
 @cache
 def has_plain_attributes(kind: type) -> bool:
-    if is_users_module(kind.__module__):
+    if is_users_module(module_of(kind)):
         return True
-    is_paceline = kind.__module__.startswith("paceline.")
+    is_paceline = module_of(kind).startswith("paceline.")
     return not is_paceline and (issubclass(kind, _PLAIN_CLASSES) or dataclasses.is_dataclass(kind))
 
 

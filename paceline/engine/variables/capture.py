@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from torch import optim
 from torch.utils.data import Dataset, Sampler
 
-from paceline.engine.process.user_traceback import is_users_module
+from paceline.engine.process.user_traceback import is_users_module, module_of
 from paceline.engine.variables import nodes
 from paceline.engine.variables.attributes import attributes_of
 from paceline.engine.variables.checksums import SCALARS, bytes_of, checksum, is_dense
@@ -37,6 +37,8 @@ _SMALL_BYTES = 1 << 13  # the first look copies tensors up to this size, which i
 _WIDE, _NARROW = 500, 32  # the first look reads containers up to this length; the second limit holds within long ones
 _HASHED_ITEMS = 20_000  # a changed item is noticed in containers up to this length; in longer ones only by a sample
 _MOST_DEPTH, _MOST_NODES = 60, 10_000  # the first look reads so many parts of one variable, and samples the rest
+# A shared value is described once, but compared and encoded once for each path to it. Paths can grow exponentially.
+_MOST_PATHS = 10 * _MOST_NODES
 _ITEM_BYTES = 16  # what a container's item counts toward the size limit
 CONTAINERS = (dict, OrderedDict, defaultdict, Counter, list, tuple, set, frozenset, deque, torch.Size)
 _ARRAYS = (torch.Tensor, np.ndarray)
@@ -68,7 +70,9 @@ class Capture:
         self.values: dict[int, Any] = {}  # all values that were described, by ``id``
         self._nodes: dict[int, ValueNode] = {}
         self._full_nodes: dict[int, ValueNode] = {}
-        self._nodes_left = 0
+        self._nodes_left = self._paths = 0
+        self._paths_in: dict[int, int] = {}  # how many paths lead from each of ``_nodes`` to its parts
+        self._bytes_in: dict[int, int] = {}  # the size of each of ``_full_nodes``
         self.free_bytes = 0  # how much ``in_full`` may still describe
 
     def describe(self, value: Any, width: int | None = _WIDE, depth: int = 0) -> Value:
@@ -78,18 +82,23 @@ class Capture:
             return value  # type: ignore[no-any-return]
         self._nodes_left = self._nodes_left - 1 if depth else _MOST_NODES
         known, identity = self._nodes if width is not None else self._full_nodes, id(value)
+        self._paths += 1
         if (node := known.get(identity)) is None:
             self.values[identity] = value
             try:
                 if (node := self._quick_node(value, identity)) is not None:
                     return node
                 known[identity] = ValueNode(nodes.CYCLE, identity=identity)
-                node = known[identity] = self._new_node(value, identity, width, depth)
+                node = known[identity] = self._bounded_node(value, identity, width, depth)
             except TooLarge:
                 del known[identity]
                 raise
             except Exception:  # noqa: BLE001  of the value's own code, such as that of a dead weak proxy
                 node = known[identity] = ValueNode(nodes.OPAQUE, type_name(kind), identity, checksum=0)
+        elif width is not None:
+            self._paths += self._paths_in.get(identity, 0)
+        elif depth:
+            self._spend(self._bytes_in.get(identity, 0))
         return node
 
     def in_full(self, now: Value, before: Value, is_original: Callable[[Any], bool]) -> Value:
@@ -128,6 +137,19 @@ class Capture:
             return ValueNode(nodes.WRAPPED, type_name(kind), identity, [self._indices[identity]])
         return ValueNode(nodes.DICT, type_name(kind), identity) if kind is dict and not value else None
 
+    def _bounded_node(self, value: Any, identity: int, width: int | None, depth: int) -> ValueNode:
+        """Describes a value with too many paths by a checksum, and notes what another reference to it costs."""
+        paths, free_bytes = self._paths, self.free_bytes
+        node = self._new_node(value, identity, width, depth)
+        if width is None:
+            self._bytes_in[identity] = free_bytes - self.free_bytes
+        elif self._paths - paths > _MOST_PATHS:
+            self._paths = paths
+            return self._new_node(value, identity, 0, depth)
+        else:
+            self._paths_in[identity] = self._paths - paths
+        return node
+
     def _new_node(self, value: Any, identity: int, width: int | None, depth: int) -> ValueNode:
         kind: type = type(value)
         make = partial(ValueNode, type_name=type_name(kind), identity=identity)
@@ -144,7 +166,7 @@ class Capture:
         if depth < _MOST_DEPTH and (attributes := attributes_of(value)) is not None:
             if width is None:
                 self._spend(_ITEM_BYTES * len(attributes))
-            elif self._nodes_left < 0:
+            elif self._nodes_left < 0 or not width:
                 return make(nodes.OBJECT, checksum=checksum(attributes))
             return make(nodes.OBJECT, keys=[*attributes], items=self._all(attributes.values(), width, depth))
         return _of_opaque(value, make)
@@ -275,19 +297,19 @@ def _hash_of_items(container: Any) -> int:
 
 
 def type_name(kind: type) -> str:
-    return f"{kind.__module__.replace('__mp_main__', '__main__')}.{kind.__qualname__}"
+    return f"{module_of(kind).replace('__mp_main__', '__main__')}.{kind.__qualname__}"
 
 
 @cache
 def _is_container(kind: type) -> bool:
-    return kind in CONTAINERS or (issubclass(kind, CONTAINERS) and is_users_module(kind.__module__))
+    return kind in CONTAINERS or (issubclass(kind, CONTAINERS) and is_users_module(module_of(kind)))
 
 
 @cache
 def _is_ignored(kind: type) -> bool:
-    if is_users_module(kind.__module__):
+    if is_users_module(module_of(kind)):
         return False
     if kind.__name__ in ("Namespace", "Subset", "ConcatDataset"):  # these hold values of the script
         return False
-    is_output = kind.__module__.startswith(("torch.utils.tensorboard", "torch.profiler"))
-    return is_output or issubclass(kind, _IGNORED_CLASSES) or kind.__module__.partition(".")[0] in _IGNORED_PACKAGES
+    is_output = module_of(kind).startswith(("torch.utils.tensorboard", "torch.profiler"))
+    return is_output or issubclass(kind, _IGNORED_CLASSES) or module_of(kind).partition(".")[0] in _IGNORED_PACKAGES

@@ -15,7 +15,7 @@ from functools import cache
 from types import CellType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
-from paceline.engine.process.user_traceback import is_paceline_file, is_users, is_users_module
+from paceline.engine.process.user_traceback import is_paceline_file, is_users, is_users_module, module_of
 from paceline.engine.variables.bytecode import Liveness, catches_stop, enclosing_loops, liveness, needs_item
 
 _WORD = ctypes.sizeof(ctypes.c_void_p)
@@ -95,7 +95,7 @@ def _defining_module(value: Any) -> str:
     kind = type(value)
     if issubclass(kind, ModuleType):
         return _module_name(vars(value))
-    return _module_name({"__name__": (value if issubclass(kind, FunctionType | type) else kind).__module__})
+    return _module_name({"__name__": module_of(value if issubclass(kind, FunctionType | type) else kind)})
 
 
 def _module_name(module: Mapping[str, Any]) -> str:

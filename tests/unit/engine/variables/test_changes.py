@@ -103,6 +103,11 @@ RESTORED = {
     "two names of a new list": ("a = b = None", "if n < 7: a = b = [n]", "a, a is b"),
     "one name of two lists": ("a = [0]; b = [0]", "a, b = ([n], [n + 1]) if n < 7 else [[n]] * 2", "a, b"),
     "cycle": ("a = {}; a['me'] = a", "a[n] = n", "list(a), a['me'] is a"),
+    "beside a class whose __module__ is no string, as for Cython's functions": (
+        "a = 0; b = type('Proxy', (), {'__module__': property(str)})(); c = [b, type(b)]",
+        "a += n",
+        "a",
+    ),
     "deleted key": ("a = dict.fromkeys(range(9))", "del a[n]", "a"),
     "tuple keys": ("a = {}", "a[n, 'x'] = Pair(n, {n})", "a"),
     "collections": (
@@ -216,3 +221,12 @@ def test_a_large_tree_and_a_value_that_raises_are_no_obstacle(tmp_path, monkeypa
     text = script(setup, "steps += 1", "steps, len(tree), dead is dead", in_function=False)
     result, oracle, failures, size_bytes = restarted(tmp_path, text, monkeypatch)
     assert (result, failures, size_bytes < 100) == (oracle, {}, True)
+
+
+@pytest.mark.parametrize(("body", "expected"), [("pass", {}), ("graph = [n, link(n)]", {"graph": restore.TOO_LARGE})])
+@pytest.mark.parametrize("pair", ["[one, one]", "types.SimpleNamespace(left=one, right=one)"])
+def test_a_graph_with_exponentially_many_paths_is_no_obstacle(pair, body, expected, tmp_path, monkeypatch):
+    setup = f"import functools, types\nlink = lambda leaf: functools.reduce(lambda one, _: {pair}, range(50), leaf)\n"
+    text = script(f"{setup}graph, steps = link(0), 0", f"{body}\nsteps += 1", "steps, not graph", in_function=True)
+    result, oracle, failures, _ = restarted(tmp_path, text, monkeypatch)
+    assert (result, failures) == (oracle, expected)
