@@ -28,6 +28,7 @@ from paceline.data.loader import WrappedLoader
 from paceline.data.seeds import OwnSeeds
 from paceline.engine.advice.left_out import LeftOut
 from paceline.engine.advice.model_checks import OrderCheck, check_states
+from paceline.engine.advice.partial_sums import PartialSumCheck
 from paceline.engine.advice.plateaus import report_rates
 from paceline.engine.advice.same_results import give_same_results
 from paceline.engine.checkpoint.kept_values import Values
@@ -50,7 +51,8 @@ from paceline.paces import Pace, Sync
 from paceline.params.optimizers import stepping
 from paceline.params.table import is_remote, is_window
 from paceline.run import schedules, weight_files
-from paceline.run.repeated_output import RepeatedOutput
+from paceline.run.gather import ObjectCollectives
+from paceline.run.repeated_output import OutputAfterEnd, RepeatedOutput
 from paceline.run.row_tables import compare_own_tables, has_tables, tables_of
 from paceline.run.store import Store
 from paceline.run.sums import mean_of, sum_of
@@ -92,6 +94,10 @@ class Run:
         self._stages = stages
         if self.worker is not None and self.worker.seat.variable_calls.restart:
             RepeatedOutput(self._is_silenced, self._tell)
+        self._output_after_end = OutputAfterEnd(self._tell)
+        if self.worker is not None:
+            self.worker.on_step_after_end = self._output_after_end.on_step
+        self._partial_sums = PartialSumCheck(self, self._tell)
         self._parties: WorkerParties | None = None
         self._tables: WorkerTables | None = None  # None until an optimizer with an Embedding is wrapped
         self._loaders = weakref.WeakSet[Any]()  # the batch iterators behind the wrapped loaders
@@ -260,6 +266,23 @@ class Run:
         of samples: ``loss = run.mean(loss, weight=seen)``. Blocks like ``run.sum``. Returns floating-point values."""
         return mean_of(values, weight, self._add_up)
 
+    def gather(self, *values: Any) -> Any:
+        """Concatenates each value over all workers, in the order of their ranks: ``scores, targets = run.gather(scores,
+        targets)``.
+
+        Tensors, arrays and lists may differ in length; any other value gives a list with one entry per worker. Call it
+        after the loop over the loader. Blocks like ``run.sum``. Raises UsageError, ConfigError.
+        """
+        return self._object_collectives().gather(values)
+
+    def broadcast(self, *values: Any) -> Any:
+        """Returns the main worker's values on every worker; those of the others are ignored. Blocks like ``run.sum``.
+
+        A value is a number, a text, a tensor or an array, or a list, tuple or dict of these. Raises UsageError,
+        ConfigError.
+        """
+        return self._object_collectives().broadcast(values)
+
     def log(self, loss: Any = None, **values: Any) -> None:
         """Logs the loss and other numbers. Inside the training loop they belong to the current step; after it, to the
         epoch.
@@ -278,13 +301,18 @@ class Run:
     def _is_silenced(self) -> bool:
         return self._is_repeating() or (self.worker is not None and self.worker.loops.is_muted)
 
+    def _is_training(self) -> bool:
+        return torch.is_grad_enabled() and (not self._models or any(model.training for model in self._models))
+
     def _add_up(self, own: Numbers, call: str) -> Numbers:
         if self.worker is None:
             return own
-        trains = torch.is_grad_enabled() and (not self._models or any(model.training for model in self._models))
         line, where = script_place()
-        summand = Summand(line << 30 ^ crc32(call.encode()), f"{call} at {where}", own, trains)
+        summand = Summand(line << 30 ^ crc32(call.encode()), f"{call} at {where}", own, self._is_training())
         return add_up(summand, self.worker.meet)
+
+    def _object_collectives(self) -> ObjectCollectives:
+        return ObjectCollectives(self._rank, None if self.worker is None else self._add_up, self._tell)
 
     def _take_models(self, models: Sequence[nn.Module]) -> None:
         """Loads the initial weights (``--begin-with``), and registers the models for the final save (``--leave``)."""
@@ -406,6 +434,10 @@ class Run:
         assert self.worker is not None
         self.worker.setup.before_loop()
         self._seeds.draw()
+        self._output_after_end.before_epoch(has_training_ended=self.finished)
+        is_divided = self.worker.seat.num_workers > 1 and self.worker.job.data != "own"
+        if self._rank == 0 and is_divided and self._is_training() and not self._left_out.asked_number:
+            self._partial_sums.before_epoch(dealing)
         given = (compare(dealing) for compare in self._comparisons)
         return next((batches for batches in given if batches is not None), None)
 

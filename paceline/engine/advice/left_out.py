@@ -24,7 +24,7 @@ _FIRST = 10  # the script is checked after this many steps, or batches if it has
 _NOT_SUMMED = warning(
     "each worker evaluated only its own part of the data, and the results were not added up",
     why="the data loader of the evaluation is wrapped, so its batches are divided among the workers",
-    fix="correct, seen = run.sum(correct, seen); for a metric that is no sum, like AUROC, do not wrap that loader",
+    fix="correct, seen = run.sum(correct, seen); for F1 or AUROC: scores, targets = run.gather(scores, targets)",
 )
 _READ_ELSEWHERE = warning(
     "a thread reads the wrapped data loader while another trains, so some steps may miss this worker's gradient",

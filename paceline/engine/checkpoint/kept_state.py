@@ -11,7 +11,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-import msgspec
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -19,10 +18,10 @@ from paceline.engine.checkpoint import schedulers
 from paceline.engine.checkpoint.keeping import Keeper, KeptOptimizer
 from paceline.engine.exchange.average_buffers import ModelBuffers
 from paceline.errors import ConfigError
-from paceline.params.packing import Tensors, pack, tensor_of, unpack
+from paceline.params.packing import Tensors, pack
+from paceline.params.serialization import deserialize, serialize
 
 _Part = tuple[str, Any, Callable[[Any], object]]  # a name for messages, the state, and the function that loads it
-_Encoded = tuple[Any, dict[str, tuple[str, list[int], bytes]]]  # a document, and (dtype, shape, bytes) of its tensors
 _BUFFERS, _SETTINGS = "the model's buffers", "the optimizer's settings"
 
 
@@ -40,7 +39,7 @@ class KeptState:
                 document = pack(value, tensors, "")
                 size_bytes = sum(one.nbytes for one in tensors.values() if not one.is_sparse)
                 if size_bytes <= left_bytes and not any(one.is_sparse for one in tensors.values()):
-                    state[key], left_bytes = _encode(document, tensors), left_bytes - size_bytes
+                    state[key], left_bytes = serialize(document, tensors), left_bytes - size_bytes
         return state
 
     def load(self, state: Mapping[str, bytes], *, with_settings: bool) -> list[str]:
@@ -48,7 +47,7 @@ class KeptState:
         parts = {key: part for key, part in self._parts().items() if with_settings or part[0] != _SETTINGS}
         for key, (_, _, load) in parts.items():
             if key in state:
-                load(_decode(state[key]))
+                load(deserialize(state[key]))
         return [name for key, (name, _, _) in parts.items() if key not in state]
 
     def names(self) -> list[str]:
@@ -86,20 +85,3 @@ def _state_of(item: Any) -> Any:
 def _load_buffers(model: ModelBuffers, values: Sequence[torch.Tensor]) -> None:
     for place, value in enumerate(values[: len(model)]):
         model.set(place, value)
-
-
-def _encode(document: Any, tensors: Tensors) -> bytes:
-    encoded = {
-        key: (str(one.dtype), list(one.shape), one.cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
-        for key, one in tensors.items()
-    }
-    return msgspec.msgpack.encode((document, encoded))
-
-
-def _decode(data: bytes) -> Any:
-    document, encoded = msgspec.msgpack.decode(data, type=_Encoded)
-    tensors = {
-        key: tensor_of(values).view(getattr(torch, dtype.removeprefix("torch."))).view(shape)
-        for key, (dtype, shape, values) in encoded.items()
-    }
-    return unpack(document, tensors)

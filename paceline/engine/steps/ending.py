@@ -26,8 +26,8 @@ from paceline.protocol.stopping import CHECK_ROUNDS, Stopping
 _IDLE_STEPS, _IDLE_S = 1000, 10.0
 _TRAINING, _DONE, _INTERRUPTED = 0, 1, 2  # a worker's status: still training, finished, or stopped by Ctrl-C
 _GOES_ON = (
-    "paceline: training has ended. The rest of the script's loop gets one batch per epoch and trains nothing: ignore "
-    "what it prints. To end the loop: if run.finished: break\n"
+    "paceline: training has ended. The rest of the script's loop gets one batch per epoch and trains nothing. "
+    "To end the loop: if run.finished: break\n"
 )
 
 
@@ -280,7 +280,7 @@ class Ending:
         if self._board.interrupt and not self.is_interrupted:
             self.stop_if_interrupted(_INTERRUPTED)
         if self._idle_steps == 0 and self._rank == 0:
-            sys.stderr.write(_GOES_ON)  # warns that the script's next output is meaningless
+            sys.stderr.write(_GOES_ON)
             sys.stderr.flush()
         self._idle_steps += 1
         if self._idle_steps > _IDLE_STEPS and time.monotonic() - self._ended_s > _IDLE_S:

@@ -39,6 +39,7 @@ class Worker:
         self._late_reads = LateReads(seat.tell, is_on=self.rank == 0 and is_one_of_many)
         self._first_gradients = FirstGradients(seat.computes, is_on=is_one_of_many)
         self.before_first_step: Callable[[], None] | None = None  # called once, before any parameter changes
+        self.on_step_after_end: Callable[[], None] = lambda: None
         self.setup = seat.keeper.setup = ScriptSetup(
             self.job,
             self.rank,
@@ -121,6 +122,8 @@ class Worker:
         """Takes one step of optimizer ``index``, together with other workers as ``--pace`` says. Returns True if this
         worker's gradient was applied. ``void``: True to take part without a gradient."""
         self.loops.stepping()
+        if self.seat.over:
+            self.on_step_after_end()
         self.zeroing.forget_zeroing(index)
         if (
             self.loops.is_step_void(index, takes_it=True)

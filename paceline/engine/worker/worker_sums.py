@@ -184,8 +184,9 @@ class Sums:
         its = f"worker {other} is in {memory.text(other)}" if memory.waits(other) else f"worker {other} has finished"
         return ConfigError(
             f"worker {rank} waits for all workers in {memory.text(rank)}, but {its}",
-            why="every worker must make the same calls of run.sum and run.mean, with values of the same shape. In a "
-            "loop over batches that goes wrong, as some workers have one batch more than others",
+            why="every worker must make the same calls of run.sum, run.mean, run.gather and run.broadcast, and add "
+            "values of the same shape. In a loop over batches that goes wrong, as some workers have one batch more "
+            "than others",
             fix="add up inside the loop, and call run.sum once after it, on every worker",
         )
 

@@ -1,0 +1,71 @@
+"""``run.gather`` and ``run.broadcast`` give all workers the same results through a kill and a resume."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.processes.resumes import interrupted, resumed
+from tests.support.processes.runner import Ended, Runner
+
+SCRIPT = """
+import os, signal, sys
+
+import torch
+from standing import stand
+from torch.utils.data import DataLoader
+
+import paceline
+
+victim, where, stop_at = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
+
+
+def may_die(here):
+    if (run.rank, here, epoch) == (victim, where, 2) and not os.path.exists("died"):
+        open("died", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+run = paceline.init()
+first_pid = run.broadcast(os.getpid())
+weight = torch.nn.Parameter(torch.zeros(()))
+optimizer, train, valid = run.wrap(torch.optim.SGD([weight], 0.1), DataLoader(range(20), 2), DataLoader(range(9), 2))
+history = []
+for epoch in range(5):
+    for batch in train:
+        (weight * batch).mean().backward()
+        optimizer.step()
+        may_die("training")
+        if run.step == stop_at and run.is_main:
+            stand(stop_at)
+    seen = []
+    with torch.no_grad():
+        for batch in valid:
+            seen += (batch + epoch).tolist()
+            may_die("evaluating")
+    seen = run.gather(seen)
+    may_die("deciding")
+    history.append((sorted(seen), run.broadcast(epoch if run.is_main else None)))
+print(first_pid, history, flush=True)
+"""
+HISTORY = [(list(range(epoch, epoch + 9)), epoch) for epoch in range(5)]
+
+
+def assert_same_results(ended: Ended) -> None:
+    assert ended.code == 0, ended.err
+    (line,) = {ended.log(rank).splitlines()[-1] for rank in range(2)}
+    assert line.partition(" ")[2] == str(HISTORY)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("victim", ["0", "1"])
+@pytest.mark.parametrize("where", ["training", "evaluating", "deciding"])
+def test_replaced_worker_gets_same_results(victim: str, where: str, runner: Runner) -> None:
+    runner.write("standing.py", "def stand(step): pass")
+    ended = runner.run(SCRIPT, args=[victim, where, "0"])
+    assert_same_results(ended)
+    assert (ended.folder / "died").exists()
+
+
+@pytest.mark.long
+def test_resumed_run_gets_same_results(runner: Runner) -> None:
+    assert_same_results(resumed(runner, interrupted(runner, SCRIPT, args=["0", "never", "13"], place=13)))
