@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 from torch.optim.swa_utils import AveragedModel
 
 from paceline.engine.worker.worker import Worker
+from paceline.run.pickling import pickle_without_patches, without_patches
 
 _wrapped: WeakSet[optim.Optimizer] = WeakSet()
 _held: WeakSet[LRScheduler] = WeakSet()
@@ -35,11 +36,12 @@ def keep_last_rate(scheduler: LRScheduler, worker: Worker) -> None:
             before(*args, **kwargs)
 
     def state_dict() -> dict[str, Any]:
-        return {key: value for key, value in own_state().items() if key not in ("step", "state_dict")}
+        return without_patches(own_state())
 
     own_state = scheduler.state_dict
     scheduler.step = step  # type: ignore[method-assign]
     scheduler.state_dict = state_dict  # type: ignore[method-assign]  # torch's would save the patched ``step``
+    pickle_without_patches(scheduler)
 
 
 def hold_within_steps(worker: Worker) -> None:

@@ -21,6 +21,7 @@ from paceline.params.optimizers import stepping
 from paceline.params.rows import parameters_with_rows
 from paceline.params.table import is_frozen, names_of
 from paceline.run import schedules
+from paceline.run.pickling import pickle_with_state, pickle_without_patches
 
 
 class _State(defaultdict[Any, Any]):
@@ -32,6 +33,9 @@ class _State(defaultdict[Any, Any]):
     def clear(self) -> None:
         super().clear()
         self.is_cleared = True
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return defaultdict(dict, self).__reduce__()  # type: ignore[return-value]  # an outer optimizer may refer to it
 
 
 class WrappedOptimizer:
@@ -63,7 +67,9 @@ class WrappedOptimizer:
         if self.exchange.spec.together and self.exchange.steps_by is None:
             self._show_state()
         optimizer.register_load_state_dict_post_hook(lambda _: self._share_state())
+        pickle_with_state(optimizer)
         if outer is not optimizer:
+            pickle_without_patches(outer)
             self._replace_zero_grad(outer)
             scaling.register(outer, worker, self._index)
             if hasattr(outer, "_optimizer_original_step_method"):  # accelerate has stored the old ``step``: update it
