@@ -17,7 +17,7 @@ from torch import Tensor
 from paceline.engine.process.kernel_attributes import name_process
 from paceline.layouts.forked_copy import fork
 from paceline.layouts.forked_stage import Share, Stage
-from paceline.layouts.layers import Layer, out_of_checkpoint, parameters_of
+from paceline.layouts.layers import Layer, out_of_checkpoint, parameters_of, shared_buffers
 from paceline.layouts.outside_values import OutsideValues
 from paceline.layouts.process_memory import give_back
 from paceline.memory import segment
@@ -39,9 +39,12 @@ class ForkedStages:
         for start, stop in pairwise(bounds[1:]):
             own = parameters_of(layers[start:stop])
             self._shares.append(Share(layers[start:stop], own, _room("gradients", own, reserved=False)))
-        self.buffers = [buffer for layer in self._away for buffer in layer.module.buffers()]
-        self._tensors = list(dict.fromkeys([*parameters_of(self._away), *self.buffers]))
-        self._homes = _room("layers", self._tensors)
+        self._parameters = parameters_of(self._away)
+        self._parameter_homes = _room("layers", self._parameters)
+        self.buffers: list[Tensor] = []
+        self._buffer_homes: list[Tensor] = []
+        self._buffer_keys: dict[str, object] = {}  # a buffer's name -> its ``id``, shape and dtype
+        self._share_new_buffers()
         self._outside: OutsideValues | None = None
         self.running: RunningStages | None = None
 
@@ -59,17 +62,30 @@ class ForkedStages:
 
         Also moves parameters and buffers whose storage the script has replaced back into shared memory.
         """
+        replaced = self._share_new_buffers()
+        tensors, homes = self._parameters + self.buffers, self._parameter_homes + self._buffer_homes
         with torch.no_grad():
-            for tensor, home in zip(self._tensors, self._homes, strict=True):
+            for tensor, home in zip(tensors, homes, strict=True):
                 if tensor.data_ptr() != home.data_ptr():
                     _data.__set__(tensor, home.copy_(tensor))
-        changed = self._outside.changed() if self._outside is not None else ""
+        changed = replaced or (self._outside.changed() if self._outside is not None else "")
         if anew or changed or not self.pids:
             self._outside = OutsideValues(self._away)
             if self._outside.learning:
                 return None, self._outside.learning
             self.running = self._start()
         return self.running, changed
+
+    def _share_new_buffers(self) -> str:
+        """Allocates new shared memory for the buffers if the script has added, removed, replaced or resized one, and
+        returns its name; else "". Running stages keep the old memory, for their pending backward passes."""
+        buffers, old = shared_buffers(self._away), self._buffer_keys
+        new: dict[str, object] = {name: (id(buffer), buffer.shape, buffer.dtype) for name, buffer in buffers.items()}
+        if new == old:
+            return ""
+        self.buffers, self._buffer_keys = list(dict.fromkeys(buffers.values())), new
+        self._buffer_homes = _room("buffers", self.buffers) if self.buffers else []
+        return next(name for name in (*new, *old) if new.get(name) != old.get(name))
 
     def close(self) -> None:
         if self.running is not None:

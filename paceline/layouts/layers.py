@@ -212,6 +212,13 @@ def parameters_of(layers: Sequence[Layer]) -> list[nn.Parameter]:
     return list(dict.fromkeys(parameter for layer in layers for parameter in layer.module.parameters()))
 
 
+def shared_buffers(layers: Sequence[Layer]) -> dict[str, Tensor]:
+    """Returns the layers' buffers by name, except those that cannot be in shared memory: sparse ones, and results of
+    computations that need a gradient."""
+    named = (pair for layer in layers for pair in layer.module.named_buffers(layer.call.name, remove_duplicate=False))
+    return {name: buffer for name, buffer in named if buffer.layout is torch.strided and buffer.grad_fn is None}
+
+
 def has_hooks(module: nn.Module) -> bool:
     """True if the script has hooks on the module or on gradients of its parameters."""
     of_module = module._forward_hooks, module._forward_pre_hooks, module._backward_hooks, module._backward_pre_hooks

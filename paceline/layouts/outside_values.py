@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paceline.layouts.layers import Layer, has_hooks, modules_of, parameters_of
+from paceline.layouts.layers import Layer, has_hooks, modules_of, parameters_of, shared_buffers
 from paceline.layouts.reachable import PLAIN, parts_of, reached
 
 _MOST = 10_000  # maximum number of tracked objects; comparing more before each batch would be too slow
@@ -23,8 +23,7 @@ class OutsideValues:
     def __init__(self, layers: Sequence[Layer]) -> None:
         self._modules = {id(module) for module in modules_of(layers)}
         self._hooked = [module for module in modules_of(layers) if has_hooks(module)]
-        buffers = [buffer for layer in layers for buffer in layer.module.buffers()]
-        shared = {id(tensor) for tensor in (*parameters_of(layers), *buffers)}
+        shared = {id(tensor) for tensor in (*parameters_of(layers), *shared_buffers(layers).values())}
         self._seen = list[tuple[str, Any, list[tuple[str, Any]]]]()
         # Name of a non-leaf tensor that the layers read; in another process, its gradient would be lost.
         self.learning = ""

@@ -12,7 +12,7 @@ from typing import Any
 from msgspec import msgpack
 from torch import Tensor, nn, optim
 
-from paceline.errors import WorkersLost
+from paceline.errors import ConfigError, WorkersLost
 from paceline.layouts.hosts import stage_commands
 from paceline.layouts.layers import Layer, parameters_of
 from paceline.layouts.outside_values import OutsideValues
@@ -36,6 +36,7 @@ class RemoteStages:
         parameters, buffers = dict(model.named_parameters()), dict(model.named_buffers())
         self.parameters = parameters_of(layers[bounds[1] :])
         self._outside = OutsideValues(layers[bounds[1] :])
+        self._buffer_names = set(buffers)
         self._names = {id(parameter): name for name, parameter in parameters.items()}
         for name, tensor in (*parameters.items(), *buffers.items()):
             if id(tensor) in away:
@@ -46,8 +47,15 @@ class RemoteStages:
     def stages_for_batch(self, *, anew: bool = False) -> tuple[RemoteStages, str]:
         """Returns ``self``, because stages on other hosts are never restarted. Also returns the name of a value that
         the layers read and the script has changed since the stages started, or "". The stages still use the old
-        value."""
-        return self, self._outside.changed()
+        value. Raises ConfigError if that value is a buffer."""
+        changed = self._outside.changed()
+        if changed in self._buffer_names:
+            raise ConfigError(
+                f"the script has assigned a new tensor to the buffer {changed}",
+                why="a process on another host computes this layer, and has the old tensor",
+                fix=f"copy the values into the buffer: model.get_buffer({changed!r}).copy_(new)",
+            )
+        return self, changed
 
     def __enter__(self) -> Lines:
         return self._lines

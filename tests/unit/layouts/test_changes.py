@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.nn.utils import prune
 
 from paceline.errors import ConfigError
 from tests.support.layouts.models import _one_thread, differs, over, square, steps
@@ -57,6 +58,70 @@ def test_layers_read_what_the_script_has_changed(where: str, monkeypatch: pytest
     difference, told = differs(nn.Sequential(*(Scaled(config) for _ in range(4))), loop)
     assert difference < 1e-10
     assert [line.partition(" ")[0] for line in told] == ["layout", *["warning:"] * (where == "environment")]
+
+
+class Masked(nn.Linear):
+    """Reads one buffer, and writes to another."""
+
+    def __init__(self) -> None:
+        super().__init__(WIDTH, WIDTH)
+        self.register_buffer("mask", torch.ones(WIDTH, WIDTH))
+        self.register_buffer("total", torch.zeros(WIDTH))
+        self.register_buffer("shift", None)
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.total += x.detach().sum(0)
+        x = x + nn.functional.linear(x, self.weight * self.mask, self.bias).tanh()
+        return x if self.shift is None else x + self.shift
+
+
+def large(layer: Any) -> Tensor:
+    return (layer.weight.detach().abs() > 0.1).double()
+
+
+EDITS = {
+    "a new mask": lambda layer: setattr(layer, "mask", large(layer)),
+    "an equal mask": lambda layer: setattr(layer, "mask", layer.mask.clone()),
+    "new data": lambda layer: setattr(layer.mask, "data", large(layer)),
+    "data of another shape": lambda layer: setattr(layer.total, "data", torch.zeros(2, WIDTH).double()),
+    "registered again": lambda layer: layer.register_buffer("mask", large(layer).float()),
+    "a buffer that was None": lambda layer: setattr(layer, "shift", torch.ones(WIDTH).double()),
+    "a buffer that layers write": lambda layer: setattr(layer, "total", torch.zeros_like(layer.total)),
+    "a new parameter": lambda layer: setattr(layer, "weight", nn.Parameter(layer.weight.detach() * large(layer))),
+    "pruned": lambda layer: prune.l1_unstructured(layer, "weight", 0.5),
+    "pruned for good": lambda layer: prune.remove(prune.l1_unstructured(layer, "weight", 0.5), "weight"),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("edit", EDITS)
+def test_layers_use_the_tensors_that_the_script_has_assigned(edit: str) -> None:
+    def loop(model: Any) -> list[float]:
+        seen = []
+        for number, x in enumerate(batches(8, WIDTH, count=7), 1):  # batches 5 to 7 would keep the stages of batch 4
+            for layer in model:
+                if number == 5:
+                    EDITS[edit](layer)
+                elif number == 7:
+                    layer.mask[0] = 0
+            seen += steps([x], square)(model)
+        return seen
+
+    difference, told = differs(nn.Sequential(*(Masked() for _ in range(4))), loop)
+    assert difference < 1e-10
+    assert len(told) == 1 + (edit in ("a new parameter", "pruned", "pruned for good"))  # the worker computes alone
+
+
+def test_a_buffer_that_needs_a_gradient_gets_it() -> None:
+    def loop(model: Any) -> list[float]:
+        scores, seen = torch.zeros(WIDTH, WIDTH, dtype=torch.float64, requires_grad=True), []
+        for number, x in enumerate(batches(8, WIDTH, count=3)):
+            if number:
+                model[-1].mask = scores.sigmoid()
+            seen += steps([x], square)(model)
+        return [*seen, scores.grad.norm().item()]
+
+    assert differs(nn.Sequential(*(Masked() for _ in range(4))), loop)[0] < 1e-10
 
 
 def test_two_batches_before_a_backward_pass_may_read_other_values() -> None:

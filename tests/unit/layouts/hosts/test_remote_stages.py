@@ -167,6 +167,20 @@ def test_gradients_of_other_hosts_are_those_of_the_whole_loss(batches: Iterator[
     there.close()
 
 
+def test_a_new_tensor_for_a_buffer_of_another_host_is_refused(batches: Iterator[torch.Tensor]) -> None:
+    (plain, _), (model, _) = build(), build()
+    there = Stages([build()])
+    spread(model, 2, 1, lambda _: None, hosts=there)
+    model(x := next(batches))
+    for each in (plain, model):
+        each.get_buffer("layers.4.shift").copy_(torch.ones(8))
+    torch.testing.assert_close(model(x)["out"], plain(x)["out"])
+    model.get_submodule("layers.4").shift = torch.zeros(8, dtype=torch.float64)
+    with pytest.raises(ConfigError, match=r"assigned a new tensor to the buffer layers\.4\.shift"):
+        model(x)
+    there.close()
+
+
 def test_a_lost_stage_ends_the_worker_with_a_sentence(batches: Iterator[torch.Tensor]) -> None:
     model, optimizer = build()
     there = Stages([build()])
