@@ -109,6 +109,10 @@ UNSUITABLE = {
         {"before": "model = nn.Linear(4, 3 + run.rank)\noptimizer = torch.optim.SGD(model.parameters())"},
         ["built different models: weight [4, 4] float32 on worker 1, weight [3, 4]", "on worker 0", "fix: "],
     ),
+    "parameters in another order": (
+        {"before": "optimizer = torch.optim.SGD([*model.parameters()][:: 1 - 2 * run.rank])"},
+        ["the optimizer has its parameters in another order on each worker", "the order of a set", "fix: "],
+    ),
     "a wrap of worker 0 alone": (
         {"before": "if not run.is_main: sys.exit()"},
         ["worker 1 has finished, but worker 0 waits for it in run.wrap at", "run.is_main"],

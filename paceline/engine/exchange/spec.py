@@ -11,8 +11,9 @@ from paceline.errors import ConfigError
 from paceline.memory.slots import Spec
 from paceline.paces import Pace
 from paceline.params import optimizers, together, trial_steps
-from paceline.params.table import differences, is_remote, is_window, tabulate, trained_by
+from paceline.params.table import TensorTable, differences, is_remote, is_window, tabulate, trained_by
 
+_UNNAMED = "parameter "  # precedes the position of a parameter that belongs to no wrapped model
 _PARTS_PER_SERVER = 2
 _VALUES_PER_PART = 1 << 16  # fewest parameter values in a shard; below this, synchronization costs more than it gains
 
@@ -49,7 +50,7 @@ def describe(
         for g, p in numbered
         if id(p) in with_rows and with_gradients and trial_steps.takes_rows(stepped_by, p, settings[g])
     }
-    named = ((names.get(id(p), f"parameter {i}"), g, p) for i, (g, p) in enumerate(numbered))
+    named = ((names.get(id(p), f"{_UNNAMED}{i}"), g, p) for i, (g, p) in enumerate(numbered))
     table = tabulate(named, by_rows)
     optimizers.check_rows(stepped_by, table)
     for group, plain in zip(groups, settings, strict=True):
@@ -124,6 +125,12 @@ def compare(mine: Spec, first: bytes, rank: int, *, is_restarted: bool = False) 
         return
     other = msgspec.msgpack.decode(first, type=Spec)
     told = differences(mine.table, other.table, f"worker {rank}", "worker 0")
+    if _is_reordered(mine.table, other.table):
+        raise ConfigError(
+            f"the optimizer has its parameters in another order on each worker: {told}",
+            why="workers match parameters by their position, and the order of a set differs between processes",
+            fix="give the optimizer lists in the model's order: [p for p in model.parameters() if p in chosen]",
+        )
     if not told and mine.groups != other.groups:
         with_gpu, without = (rank, 0) if mine.groups else (0, rank)
         raise ConfigError(
@@ -146,6 +153,15 @@ def compare(mine: Spec, first: bytes, rank: int, *, is_restarted: bool = False) 
         why="all workers train one model, so each must build the same layers and the same optimizer",
         fix="do not let the model or the optimizer depend on run.rank, the host name or random numbers",
     )
+
+
+def _is_reordered(mine: TensorTable, other: TensorTable) -> bool:
+    """True if both tables have the same parameters in different orders."""
+    own, others = (
+        [("" if entry.name.startswith(_UNNAMED) else entry.name, entry.shape, entry.dtype) for entry in table.entries]
+        for table in (mine, other)
+    )
+    return own != others and sorted(own) == sorted(others)
 
 
 def _changes(old: bytes, new: bytes) -> str:
