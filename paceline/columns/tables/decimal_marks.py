@@ -27,15 +27,16 @@ def decimal_mark(sep: str, rows: list[list[str]]) -> tuple[str, str]:
     return "." if sep == "," else "", ""
 
 
-def unclear_columns(sep: str, rows: list[list[str]], mark: str) -> list[int]:
-    """Returns the indices of the columns with a number such as 1.234 that the file's decimal ``mark`` does not settle.
-    Only their own cells can."""
+def unclear_columns(sep: str, rows: list[list[str]], mark: str) -> tuple[list[int], list[int]]:
+    """Returns the indices of the columns with a number such as 1.234 that the file's decimal ``mark`` does not settle,
+    in two lists. In the first, only a column's own cells can settle it. In the second, nothing but the commas between
+    the fields suggests fractions."""
     columns = [[cell.strip() for cell in column] for column in zip_longest(*rows, fillvalue="")]
     cells = [cell for column in columns for cell in column]
     if any(map(_BOTH_MARKS.fullmatch, cells)):
-        return []
+        return [], []
     is_shown = any(mark in cell and _ONE_MARK.fullmatch(cell) and not _CLOCK.fullmatch(cell) for cell in cells)
-    unclear = []
+    unclear, guessed = [], []
     for at, column in enumerate(columns):
         signs = {found[1] for cell in column if (found := _UNCLEAR.fullmatch(cell))}
         if not signs or any(map(_ONE_MARK.fullmatch, column)):
@@ -45,8 +46,18 @@ def unclear_columns(sep: str, rows: list[list[str]], mark: str) -> list[int]:
             is_settled = is_shown and has_whole
         elif mark == "." and sep == ";":  # semicolons suggest decimal commas
             is_settled = False
+        elif sep == "," and not (is_shown or has_whole):  # refusing it would refuse pandas' float_format="%.3f"
+            guessed.append(at)
+            continue
         else:
-            is_settled = is_shown or (sep == "," and not has_whole)
+            is_settled = is_shown
         if not is_settled:
             unclear.append(at)
-    return unclear
+    return unclear, guessed
+
+
+def fractions_warning(names: list[str], file: str) -> str:
+    """Returns the warning for columns whose numbers such as 1.234 are read as fractions by a guess."""
+    columns = f"column {names[0]!r}" + (f" and {len(names) - 1} more" if names[1:] else "")
+    what = f"{file}: numbers such as 1.234 in {columns} can be read in two ways, and are read as fractions"
+    return f"{what}. If the point separates thousands: read_table(..., decimal=','); if not: decimal='.'"

@@ -56,7 +56,7 @@ def read_table(path: str | PathLike[str], *, table: str = "", **how: Any) -> Tab
 
 def _read(path: Path, table: str, how: dict[str, Any], told: list[str]) -> Table:
     from paceline.columns.tables.aligned_text import SPACES, gap_of, one_column_warning, with_tabs
-    from paceline.columns.tables.decimal_marks import decimal_mark, unclear_columns
+    from paceline.columns.tables.decimal_marks import decimal_mark, fractions_warning, unclear_columns
     from paceline.columns.tables.loaded_table import Table
     from paceline.columns.tables.packed_files import MOST_CELLS, read_parquet, text_of, too_large
     from paceline.columns.tables.table_header import find_header, header_warning, read_rows, separator_of
@@ -81,17 +81,28 @@ def _read(path: Path, table: str, how: dict[str, Any], told: list[str]) -> Table
     doubts = [header_warning(rows, above, path.name)]
     if is_detected and len(names) == 1:
         doubts.append(one_column_warning(rows[above:], path.name))
-    dayfirst, decimal, unclear = how.pop("dayfirst", None), _chosen_mark(how), list[str]()
+    dayfirst, decimal = how.pop("dayfirst", None), _chosen_mark(how)
+    unclear, guessed = list[str](), list[str]()
     if not decimal:
         decimal, doubt = decimal_mark(sep, [] if file.sep else rows)
         doubts.append(doubt and f"{path.name}: {doubt}")
         if decimal:
-            unclear = [names[at] for at in unclear_columns(sep, rows[above + 1 :], decimal) if at < len(names)]
+            found = unclear_columns(sep, rows[above + 1 :], decimal)
+            unclear, guessed = ([names[at] for at in places if at < len(names)] for places in found)
     told += filter(None, doubts)
     below = TextRows(text.rstrip(b"\r\n") + b"\n", sep, names, above, how, path.name)
     frame = read_frame(below, "" if unclear else decimal, told)
     frame.attrs |= {"unread": file.unread, "unclear": unclear}
-    return Table(frame, path.name, decimal=decimal, first_line=above + 2, typed=below.typed(), dayfirst=dayfirst)
+    read = Table(frame, path.name, decimal=decimal, first_line=above + 2, typed=below.typed(), dayfirst=dayfirst)
+    if guessed := [name for name in guessed if name in read.names and _has_only_unclear_fractions(read, name)]:
+        told.append(fractions_warning(guessed, path.name))
+    return read
+
+
+def _has_only_unclear_fractions(table: Table, name: str) -> bool:
+    """True if the column is read as fractions, and no row below the first ones has a value such as 0.125."""
+    values = table[name]
+    return values.dtype.kind == "f" and not ((abs(values) < 1) & (values != 0)).any()
 
 
 def _chosen_mark(how: dict[str, Any]) -> str:

@@ -31,7 +31,8 @@ def read(folder: Path, data: str | bytes, **how: Any) -> Any:
         ('pay,answers,size\n"1,234","1,2",1.5\n"500",3,2\n', [1234, 500]),
         ("pay;size\n1.234;3,1\n500;3,2\n", [1234, 500]),  # another column shows the decimal mark
         ("pay;sum\n1.234;1.003,1\n2.500;3,2\n", [1234, 2500]),
-        ("size,n\n1.234,1\n2.345,2\n", [1.234, 2.345]),
+        ("size,n\n1.234,1\n0.125,2\n12.5,3\n", [1.234, 0.125, 12.5]),
+        ("size,part\n1.234,0.125\n2.345,0.500\n", [1.234, 2.345]),
         ("weight\tph\n1,250\t7.1\n0,750\t7.25\n", [1.25, 0.75]),
         ("version,n\n3.1,1\n3.10,2\n", ["3.1", "3.10"]),
         ("price,n\n3.10,1\n3.25,2\n", [3.1, 3.25]),
@@ -98,14 +99,22 @@ def test_an_unclear_number_names_the_option_that_settles_it(
     ("text", "seen", "other", "otherwise"),
     [
         ('temp,n\n"12,5",1\n7,2\n', [12.5, 7], ".", ["12,5", "7"]),  # or several answers to one question
+        ("temp,n\n1.234,1.000\n12.480,2.000\n", [1.234, 12.48], ",", [1234, 12480]),
     ],
 )
 def test_a_doubtful_decimal_mark_is_told(
     tmp_path: Path, text: str, seen: list[float], other: str, otherwise: list[Any]
 ) -> None:
-    with pytest.warns(UserWarning, match=f"decimal='{other}'"):
+    with pytest.warns(UserWarning, match=f"decimal='{other}'") as told:
         assert read(tmp_path, text).temp.tolist() == seen
+    assert len(told) == 1
     assert read(tmp_path, text, decimal=other).temp.tolist() == otherwise
+
+
+@pytest.mark.parametrize("how", [{"decimal": "."}, {"dtype": {"size": str}}])
+@pytest.mark.filterwarnings("error")
+def test_an_option_that_settles_three_decimals_ends_the_warning(tmp_path: Path, how: dict[str, Any]) -> None:
+    assert float(read(tmp_path, "size,n\n1.234,1\n2.345,2\n", **how)["size"][0]) == 1.234
 
 
 @pytest.mark.parametrize(
