@@ -38,6 +38,7 @@ class Dealing(WorkerLoader):
         self.seeds: torch.Generator | None = None
         # The script's own loader, which yields all workers' batches. None if this worker cannot read it.
         self.whole: Any = None
+        self.was_measured = False  # True once the script has called ``len()`` on the wrapped loader
         self._steps_in = -1  # index of the latest loop over this loader that used ``--batches-per-step``
 
     def _now(self) -> tuple[int, Part]:

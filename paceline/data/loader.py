@@ -5,6 +5,7 @@ The object that replaces a DataLoader has its class and attributes. An ``__iter_
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache, partial
@@ -244,6 +245,8 @@ class WrappedLoader:
         return iter(self._paceline)
 
     def __len__(self) -> int:
+        caller = sys._getframe(1).f_globals.get("__name__", "")
+        self._paceline.was_measured |= caller.partition(".")[0] not in ("paceline", "tqdm", "rich")  # progress bars
         return len(self._paceline)
 
 

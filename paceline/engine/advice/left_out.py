@@ -12,6 +12,7 @@ from typing import Any
 
 from torch import nn
 
+from paceline.engine.advice.long_schedules import LongSchedules
 from paceline.engine.advice.unwrapped_optimizers import UnwrappedOptimizers
 from paceline.engine.checkpoint import schedulers
 from paceline.engine.epochs.past_passes import mark_of
@@ -74,6 +75,9 @@ class LeftOut:
         self._optimizers = UnwrappedOptimizers() if sees_steps else None
         self._has_loader = False  # True once the script has wrapped a loader
         self._early: set[int] = set()  # ``id`` of each scheduler that was created before the first loader was wrapped
+        self.schedules = LongSchedules()
+        self._own_steps = 0  # ``progress.own_steps`` at the last check
+        self._has_long_schedule = False  # True once the rates have shown a schedule that is too long
         self._has_unwrapped = False  # True once an optimizer was found that the script steps but has not wrapped
         self._has_unsummed = False  # True once an evaluation was found whose results were not added up
         # Parameters that a wrapped optimizer trained before the script changed its parameter list.
@@ -90,15 +94,25 @@ class LeftOut:
         self._has_loader = True
 
     def find_new(
-        self, exchanges: Sequence[Any], loaders: int, progress: Progress, *, at_end: bool, read_by: int | None = None
+        self,
+        exchanges: Sequence[Any],
+        loaders: int,
+        progress: Progress,
+        *,
+        at_end: bool,
+        is_stopped: bool = False,
+        read_by: int | None = None,
     ) -> list[str]:
         """Returns new warnings about what the script has not wrapped. Call it after each step, before each batch, and
-        ``at_end`` of the script. ``loaders``: number of wrapped loaders. ``read_by``: the thread that reads them."""
+        ``at_end`` of the script. ``loaders``: number of wrapped loaders. ``read_by``: the thread that reads them.
+        ``is_stopped``: a stop rule or Ctrl-C has ended training."""
         is_read_elsewhere = read_by not in (None, threading.get_ident())
         found = [_READ_ELSEWHERE] * is_read_elsewhere
         if at_end or self.is_due or (progress.own_steps if exchanges else progress.batches) == _FIRST:
             found = [*self._told, *self.of_models(exchanges), *self._of_loaders(loaders, progress)]
-            found += [] if self.asked_rank or self.asked_number else self._of_schedules(exchanges, progress)
+            found += self._of_schedules(exchanges, progress)
+        if not is_stopped:
+            found += self._of_rates(exchanges, progress, at_end=at_end)
         is_not_summed = self._is_not_summed(loaders, progress, at_end=at_end)
         if is_not_summed and not (is_read_elsewhere or self._told or self.of_models(exchanges) or self._has_unwrapped):
             found.append(_NOT_SUMMED)
@@ -125,13 +139,41 @@ class LeftOut:
         self._has_unsummed = any(evaluated[loader] == 1 and not trained[loader] for loader in range(loaders))
         return self._has_unsummed
 
-    def _of_schedules(self, exchanges: Sequence[Any], progress: Progress) -> list[str]:
-        """Returns a warning if a scheduler was created before ``run.wrap`` and steps after every batch."""
+    def _why_fewer_steps(self) -> str:
+        """Says why an epoch has fewer steps than in one process. Returns "" if it has not, or if the script may have
+        allowed for that."""
         job = None if self._context is None else self._context.job
         batches = None if job is None else job.batches_per_step
-        if batches == 1 or (job is not None and job.split_batches):  # run.wrap does not change len(loader) here
+        if self.asked_rank or self.asked_number or batches == 1 or (job is not None and job.split_batches):
+            return ""
+        return f"a step has {batches} batches" if batches else "each worker gets a part of the batches"
+
+    def _of_rates(self, exchanges: Sequence[Any], progress: Progress, *, at_end: bool) -> list[str]:
+        """Returns a warning if the learning rates show a schedule that was counted from the undivided data."""
+        cause = self._why_fewer_steps()
+        if not (cause and exchanges) or self._has_own_data or self._context is None or self._context.job.steps:
             return []
-        cause = f"a step has {batches} batches" if batches else "each worker gets a part of the batches"
+        if progress.own_steps != self._own_steps:
+            self._own_steps, rate = progress.own_steps, exchanges[0].optimizer.param_groups[0].get("lr")
+            self.schedules.note_step(rate, batch=progress.batches, step=progress.step_number)
+        what = self.schedules.find(epochs=progress.passes, has_ended=at_end)
+        if not what or self._has_long_schedule or self._of_schedules(exchanges, progress):
+            return []
+        self._has_long_schedule = True
+        return [
+            warning(
+                what,
+                why=f"{cause}, so an epoch has fewer steps than in one process, and a schedule that is counted by "
+                "samples, or by len(loader) before run.wrap, does not reach its end",
+                fix="if it is counted so: paceline run --split-batches, which keeps the number of steps; or count "
+                "after run.wrap: steps = epochs * len(loader)",
+            )
+        ]
+
+    def _of_schedules(self, exchanges: Sequence[Any], progress: Progress) -> list[str]:
+        """Returns a warning if a scheduler was created before ``run.wrap`` and steps after every batch."""
+        if not (cause := self._why_fewer_steps()):
+            return []
         steps = progress.own_steps
         # Only the newest scheduler, the last in this list, is named: with nesting (SequentialLR), it is the outer one.
         early = [one for one in schedulers.find(exchanges) if id(one) in self._early]

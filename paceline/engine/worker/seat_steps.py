@@ -316,5 +316,6 @@ class SeatSteps(Parts):
         if self.left_out is None or self.rank or not self.has_joined or self.num_workers == 1:
             return
         known = self.exchanges, self.passes.count, self.progress
-        for text in self.left_out.find_new(*known, at_end=at_end, read_by=self.passes.read_by):
+        is_stopped = self.over or bool(self._board.interrupt)
+        for text in self.left_out.find_new(*known, at_end=at_end, is_stopped=is_stopped, read_by=self.passes.read_by):
             self._channel.send(messages.Alarm(text))

@@ -79,7 +79,10 @@ class Worker:
             from paceline.engine.worker.served_loaders import share_served
 
             return share_served(self.seat, loader, index, self.loops, count)
-        return share(loader, index, self.seat.part, self.loops, count)
+        wrapped = share(loader, index, self.seat.part, self.loops, count)
+        if self.seat.left_out is not None:
+            self.seat.left_out.schedules.add_loader(loader, wrapped._paceline)
+        return wrapped
 
     def knows(self, models: Sequence[nn.Module]) -> None:
         """Registers the wrapped models. Their ``training`` flag distinguishes a training epoch from an evaluation."""
