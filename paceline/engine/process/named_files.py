@@ -118,7 +118,7 @@ class _Search:
         """Records what a Python file mentions. Returns the files of its relative imports."""
         source = parse(file, content)
         folders = {self._folder, *(file.resolve().parents[:_PARENTS] if b"__file__" in content else ())}
-        variables = {os.environ[name] for name in source.strings & os.environ.keys()}
+        variables = {value for name, value in os.environ.items() if name in source.strings}
         paths = self._add_words(source.strings | variables, folders)
         if _EXTENDS_PATH.search(content):
             self._roots.update(filter(os.path.isdir, (Path.cwd(), *folders, *paths)))

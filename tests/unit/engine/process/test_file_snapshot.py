@@ -49,6 +49,7 @@ def kept(found: FileSnapshot) -> set[str]:
         ("open('a.yaml')", {"a.yaml": "base: ../base.yaml", "../base.yaml": ""}),
         ("open(os.environ['THE_SETTINGS'])", {"chosen.ini": ""}),
         ("print('.', '..', '/', '/etc/hostname'); import json, torch, paceline", {}),
+        (r"re.sub('[\ud800-\udfff]', '', open('labels.txt').read())", {"labels.txt": "cat"}),
         ("this is no Python", {}),
     ],
 )
