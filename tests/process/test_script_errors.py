@@ -33,6 +33,8 @@ if kind == "all seen":
 if kind == "rank":
     run.sum(seen)
     torch.distributed.get_rank()
+if kind == "rebuilt" and not isinstance(tests.batch_sampler, torch.utils.data.BatchSampler):  # as Ignite checks
+    raise TypeError("Argument batch_sampler should be torch.utils.data.sampler.BatchSampler")
 """
 
 
@@ -44,6 +46,7 @@ if kind == "rank":
             "all seen", "each worker has seen only its own part of the data", "run.sum(seen)", marks=pytest.mark.long
         ),
         ("rank", "do not use torch.distributed's process group", "run.rank"),
+        pytest.param("rebuilt", "paceline's own batch_sampler", "deterministic=False", marks=pytest.mark.long),
     ],
 )
 def test_error_is_explained(kind: str, why: str, fix: str, runner: Runner) -> None:

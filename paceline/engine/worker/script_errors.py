@@ -10,6 +10,7 @@ from paceline.engine.worker.local_seat import LocalSeat
 from paceline.protocol.messages import Failed
 
 _NO_GROUP = "Default process group has not been initialized"
+_NO_BATCH_SAMPLER = "batch_sampler should be torch.utils.data.sampler.BatchSampler"
 
 
 def explained(failure: Failed, seat: LocalSeat) -> Failed:
@@ -29,6 +30,9 @@ def explained(failure: Failed, seat: LocalSeat) -> Failed:
     if has_no_group:
         why = "workers of paceline do not use torch.distributed's process group"
         return replace(failure, why=why, fix="run.rank in place of torch.distributed.get_rank()")
+    if _NO_BATCH_SAMPLER in what:
+        why = "a wrapped loader has paceline's own batch_sampler, and cannot be rebuilt around it"
+        return replace(failure, why=why, fix="Ignite's Engine in place of DeterministicEngine (deterministic=False)")
     size = next((size for size in passes.sizes if progress.batch_samples < size and _names(what, size)), None)
     if size is None:
         return failure
