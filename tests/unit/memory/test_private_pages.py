@@ -6,6 +6,7 @@ import mmap
 import os
 import random
 
+import numpy as np
 import pytest
 
 from paceline.memory import segment
@@ -48,3 +49,16 @@ def test_kept_bytes_keep_their_whole_pages() -> None:
         (3 * PAGE, 4 * PAGE),
         (7 * PAGE, 8 * PAGE),
     ]
+
+
+def test_kernel_that_reports_shared_huge_pages_as_written_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Imitates Linux before July 2024, whose pagemap lacks the flag "file-backed" for huge pages."""
+    pread, file_backed = os.pread, np.uint64(1 << 61)
+
+    def old_pagemap(fd: int, size: int, offset: int) -> bytes:
+        entries = np.frombuffer(pread(fd, size, offset), np.uint64)
+        is_huge = len(entries) == segment.HUGE_PAGE // PAGE
+        return (entries & ~file_backed if is_huge else entries).tobytes()
+
+    monkeypatch.setattr(os, "pread", old_pagemap)
+    assert not are_possible.__wrapped__()
