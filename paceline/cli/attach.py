@@ -17,6 +17,7 @@ from paceline.cli.options import Flags, ShowFlags, resolve, run_folder
 from paceline.cli.output import report
 from paceline.cli.run import console_for
 from paceline.cli.runs import named, resume_command
+from paceline.engine.launcher.interrupts import Interrupts
 from paceline.engine.process.signals import heard
 from paceline.errors import HostError, PacelineError, UsageError
 from paceline.events import Summary
@@ -35,13 +36,13 @@ def attach_run(arguments: Sequence[str], flags: Flags) -> int:
     job = resolve({}, {}, str(directory / "config.toml")).job(run.name)
     console = console_for(job, ShowFlags())
     console.say(f"run {figures.shown(directory)}; Ctrl-C leaves it alone, `paceline stop` stops it")
-    try:
-        with heard([signal.SIGINT], signal.default_int_handler):  # a shell starts background jobs with SIGINT ignored
+    with heard([signal.SIGINT], Interrupts().raise_if_new):  # a shell starts background jobs with SIGINT ignored
+        try:
             summary = follow(directory, console)
-    except KeyboardInterrupt:
-        return 0
-    finally:
-        console.clear()
+        except KeyboardInterrupt:
+            return 0
+        finally:
+            console.clear()
     console.say(*_last_lines(directory, summary))
     if summary.status == "failed":
         report(PacelineError(summary.reason, fix=f"paceline runs show {named(directory)}"), sys.stderr)

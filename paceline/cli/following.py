@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from paceline.cli.runs import named
+from paceline.engine.launcher.interrupts import Interrupts
 from paceline.engine.launcher.scale_requests import ask
 from paceline.engine.process.signals import heard
 from paceline.errors import HostError, Interrupted, PacelineError, UsageError
@@ -66,9 +67,13 @@ def follow_to_end(directory: Path, watch: Callable[[Record], None]) -> Summary:
 
     Unlike in ``follow``, Ctrl-C stops the run, and a failed or stopped run raises an error.
     """
+    interrupts = Interrupts()
 
     def stop(number: int, frame: object) -> None:
-        signal.signal(number, signal.default_int_handler)  # a second Ctrl-C only ends this process
+        if not interrupts.count(number):
+            return
+        if interrupts.times > 1:
+            raise KeyboardInterrupt  # a second Ctrl-C only ends this process
         with suppress(PacelineError):
             ask_to_stop(directory)
 

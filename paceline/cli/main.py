@@ -18,6 +18,7 @@ from paceline.cli.help import print_help
 from paceline.cli.options import show_flags
 from paceline.cli.output import print_json, report, result
 from paceline.cli.streams import open_closed, outlive
+from paceline.engine.launcher.interrupts import Interrupts
 from paceline.errors import Interrupted, PacelineError, UsageError
 
 _HELP = ("-h", "--help", "--help-all")
@@ -32,6 +33,8 @@ def main(tokens: Sequence[str] | None = None) -> NoReturn:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")  # prints "?" where the terminal's encoding lacks a character
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        signal.signal(signal.SIGINT, Interrupts().raise_if_new)
     if typed and typed[0] in _TRAINING:
         outlive()
     try:

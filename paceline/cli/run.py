@@ -281,5 +281,5 @@ def _stopped(failure: PacelineError, console: Console, job: Job) -> Interrupted:
     if command := resume_command(Path(console.directory), job.engine):
         return Interrupted(f"Stopped{by}. Continue with: {command}")
     has_trained = console.summary is not None and console.summary.steps > 0
-    why = "the workers did not stop in time" if has_trained else "no step was finished"
-    return Interrupted(f"Stopped{by}. No checkpoint was saved: {why}.")
+    why = failure.why if has_trained else "no step was finished"
+    return Interrupted(f"Stopped{by}. No checkpoint was saved{f': {why}' if why else ''}.")

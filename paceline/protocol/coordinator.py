@@ -122,8 +122,7 @@ class Coordinator:
                 return self._open(rank)
             case messages.Interrupt() if not self._interrupted:
                 self._interrupted = True
-                text = "stopping after this step and saving a checkpoint; press Ctrl-C again to quit at once"
-                return [Tell("interrupt", text)]
+                return [Tell("interrupt", "stopping after this step and saving a checkpoint")]
         return []
 
     def _hear(self, rank: int, worker: _Worker, message: messages.AnyMessage) -> list[Effect]:

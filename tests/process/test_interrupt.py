@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import select
 import signal
 
 import pytest
@@ -31,6 +32,15 @@ def check(ended: Ended, by: str = "Ctrl-C") -> None:
     assert (ended.answer["status"], ended.answer["exit_code"]) == ("interrupted", 130)
     assert (ended.summary["status"], ended.summary["exit_code"]) == ("interrupted", 130)
     assert (ended.info["status"], ended.info["exit_code"]) == ("interrupted", 130)
+
+
+def press_until_ended(running: Running) -> Ended:
+    """Holds Ctrl-C down, as a keyboard repeats it."""
+    process = os.pidfd_open(running.pid)
+    while not select.select([process], [], [], 0.1)[0]:
+        running.signal(signal.SIGINT)
+    os.close(process)
+    return running.end()
 
 
 def begin(runner: Runner) -> Running:
@@ -85,6 +95,7 @@ def test_a_termination_of_all_processes_saves_a_checkpoint_too(runner: Runner) -
         os.kill(pid, signal.SIGTERM)
     ended = running.end()
     check(ended, "SIGTERM")
+    assert "Ctrl-C" not in ended.err
     assert " saved in " in "".join(event["text"] for event in ended.events if event.get("kind") == "checkpoint")
 
 
@@ -98,15 +109,26 @@ def test_a_termination_of_one_worker_ends_only_that(runner: Runner) -> None:
     running.until("worker 1 trains again")
 
 
+def test_a_ctrl_c_that_a_wrapper_answers_with_sigterm_saves_a_checkpoint(runner: Runner) -> None:
+    running = runner.start_run(ENDLESS)
+    running.until("round 5\n")
+    running.signal(signal.SIGINT)
+    running.signal(signal.SIGTERM)
+    ended = running.end()
+    check(ended, "")
+    assert "Continue with: paceline resume" in ended.err
+    assert "cleaned up" in ended.log(1)
+
+
 @pytest.mark.long
 def test_the_second_ends_a_script_that_does_not_listen(runner: Runner) -> None:
     running = runner.start_run(ENDLESS, args=["--deaf"])
     running.until("round 5\n")
     running.signal(signal.SIGINT)
     running.until("interrupted after round")
-    running.signal(signal.SIGINT)
-    ended = running.end()
+    ended = press_until_ended(running)
     check(ended)
+    assert "have not stopped within" not in ended.err
     assert "cleaned up" not in ended.out + ended.log(1)
 
 
@@ -126,10 +148,8 @@ def test_a_termination_during_the_start_is_obeyed_in_the_first_round(runner: Run
 @pytest.mark.long
 def test_two_during_the_start_end_it_before_the_script_begins(runner: Runner) -> None:
     running = begin(runner)
-    running.signal(signal.SIGTERM)  # two of one kind might arrive as one
-    running.signal(signal.SIGINT)
-    ended = running.end()
-    check(ended, "")  # by which of them, is luck
+    ended = press_until_ended(running)
+    check(ended)
     assert len(ended.out.splitlines()) == 1
 
 

@@ -345,6 +345,8 @@ class Launcher:
                 case effects.GiveUp(rank=rank):
                     self._give_up(rank)
                     board.wanted = self._coordinator.wanted
+                case effects.Tell(kind="interrupt", text=text) if self._interrupts.has_ctrl_c:
+                    self._reports.note("interrupt", f"{text}; press Ctrl-C again to quit at once")
                 case effects.Tell(kind=kind, text=text, role=role, rank=about, ends_run=ends_run):
                     self._reports.note(kind, text, role, about, ends_run=ends_run)
                 case effects.Abort(role=role, rank=rank, failure=failure):
@@ -441,7 +443,10 @@ class Launcher:
         if self._stops == 1:
             self._reports.note("interrupt", f"workers have not stopped within {self._watch.stop_s:.0f} s; ending them")
         if self._stops:
-            self._fail("launcher", 0, _INTERRUPTED)
+            why = "the workers did not stop in time"
+            if self._stops > 1:
+                why = "a second Ctrl-C or signal ended the workers at once"
+            self._fail("launcher", 0, msgspec.structs.replace(_INTERRUPTED, why=why))
         self._processes.kill_all()
 
     def _zygote_ended(self, status: int) -> None:

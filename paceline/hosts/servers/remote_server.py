@@ -19,6 +19,7 @@ import threading
 from contextlib import suppress
 from typing import Any, NoReturn
 
+from paceline.engine.launcher.interrupts import Interrupts
 from paceline.engine.process.signals import heard
 from paceline.errors import HostError, PacelineError
 from paceline.hosts.allreduce.mirror import expect_values
@@ -54,11 +55,12 @@ def be_server(
 ) -> NoReturn:
     """Runs parameter server ``server`` until the run is over. Its proxy listens at ``address``. ``ends_all``: SIGINT
     and SIGTERM stop all workers after the same step, since the run cannot continue without this server."""
-    asked: list[int] = []
+    interrupts = Interrupts()
 
     def terminated(number: int, frame: object) -> None:
-        asked.append(number)
-        if len(asked) > 1:
+        if not interrupts.count(number):
+            return
+        if interrupts.times > 1:
             sys.exit(STOPPED)
         # In a new thread, since the signal may have interrupted the main thread while it was sending.
         threading.Thread(target=serving.terminated, daemon=True).start()

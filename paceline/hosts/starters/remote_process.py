@@ -17,6 +17,7 @@ import traceback
 from types import FrameType, TracebackType
 from typing import NoReturn
 
+from paceline.engine.launcher.interrupts import Interrupts
 from paceline.engine.process import allocator, lazy_dynamo
 from paceline.engine.process.loader_processes import keep_loaders
 from paceline.engine.process.signals import heard
@@ -104,7 +105,7 @@ class ExitHandler:
         only this process. ``may_come_again``: a SIGTERM may mean that the launcher restarts the process."""
         self._worker, self._coordinator, self._may_come_again = worker, coordinator, may_come_again
         self._terminated_s = terminated_s
-        self._interrupts, self._is_terminated, self._pid = 0, False, os.getpid()
+        self._interrupts, self._is_terminated, self._pid = Interrupts(), False, os.getpid()
         self._code = 0
 
     def begin(self) -> None:
@@ -123,11 +124,12 @@ class ExitHandler:
     def _interrupted(self, number: int, frame: FrameType | None) -> None:
         """First Ctrl-C: all workers stop after the same step. Second: this process exits at once. Also runs in child
         processes that the script has forked, such as a DataLoader's, since torchrun sends signals to all."""
-        self._interrupts += 1
+        if not self._interrupts.count(number):
+            return
         is_worker = os.getpid() == self._pid
         if is_worker and self._coordinator is not None:
             self._coordinator.interrupt()
-        if self._interrupts > 1:
+        if self._interrupts.times > 1:
             if is_worker:
                 self._worker.abandon()  # ends the worker without waiting for the coordinator's answer
             raise KeyboardInterrupt

@@ -108,7 +108,7 @@ def test_a_failure_is_one_block_an_exit_code_and_an_object(
     assert (answer["status"], answer["exit_code"], answer["error"]) == (status, code, failure.what)
     assert f"{status} after 2.0 s" in err
     if status == "interrupted":
-        assert err.endswith("\nStopped. No checkpoint was saved: the workers did not stop in time.\n")
+        assert err.endswith("\nStopped. No checkpoint was saved.\n")
     else:
         assert f"\nerror: {failure.what}\n" in err
 
