@@ -38,18 +38,13 @@ def run_compare(arguments: Sequence[str], flags: Flags, engine: Engine = run_her
     """Runs ``paceline compare``. Checks the options of all runs before the first begins."""
     show = show_flags(flags, os.environ)
     jobs, program = planned(arguments, flags)
-    before = Usage.now()
     done, stopped, failure = _train(jobs, program, show, engine)
     if not done:
         raise failure or Diverged("training diverged in every run", fix="lower the learning rate in the script")
     with heard([signal.SIGINT], signal.SIG_IGN):  # ignore Ctrl-C while the result is printed
-        others = used_by_others(before, Usage.now())
+        others = max(done.values())
         keys = {"others_cores": others, "error": failure.what if failure else None}
-        show_comparison([read_run(directory) for directory in done], is_json=show.json, keys=keys)
-        if others:
-            cores = plural(usable_cores(), "core")
-            note = f"note    other programs used {others:.1f} of {cores}: stop them and measure again"
-            screen(is_stderr=True).print(note, soft_wrap=True)
+        show_comparison([read_run(directory) for directory in done], is_json=show.json, keys=keys, others=others)
         if failure is not None:
             report(failure, sys.stderr, sys.argv[1:])
         if stopped is not None and read_run(stopped).steps:
@@ -61,14 +56,14 @@ def run_compare(arguments: Sequence[str], flags: Flags, engine: Engine = run_her
 
 def _train(
     jobs: Sequence[Job], program: Script, show: ShowFlags, engine: Engine
-) -> tuple[list[Path], Path | None, PacelineError | None]:
+) -> tuple[dict[Path, float], Path | None, PacelineError | None]:
     """Trains the jobs in order, and stops at the first failure. A diverged run is skipped and does not count as one,
     nor does a pace that the script cannot use, unless no run has finished.
 
-    Returns the directories of the finished runs, the directory of the failed run, and its error. The last two are None
-    if no run failed.
+    Returns the directories of the finished runs, each with the cores that other programs used meanwhile; the directory
+    of the failed run; and its error. The last two are None if no run failed.
     """
-    done, refused = list[Path](), dict[str, PacelineError]()
+    done, refused = dict[Path, float](), dict[str, PacelineError]()
     for number, job in enumerate(jobs, 1):
         if str(job.pace) in refused:
             continue
@@ -82,6 +77,7 @@ def _train(
                 show(record)
 
         failure: PacelineError | None = None
+        before = Usage.now()
         try:
             engine(job, program, watch=watch, argv=sys.argv)
         except KeyboardInterrupt:
@@ -98,7 +94,7 @@ def _train(
         elif failure is not None:
             return done, directory, failure
         elif directory is not None:
-            done.append(directory)
+            done[directory] = used_by_others(before, Usage.now())
             if number == 1 and console.progress.first_loss is None:
                 console.say("note: without run.log(loss=loss) in the script, only speeds can be compared")
     return done, None, None if done else next(iter(refused.values()), None)
@@ -166,9 +162,11 @@ def _keep_list(error: UsageError, option: str, wrong: object, values: Sequence[o
         error.options[option] = ",".join(dict.fromkeys(right))
 
 
-def show_comparison(runs: Sequence[RunFiles], *, is_json: bool, keys: Mapping[str, object] | None = None) -> None:
+def show_comparison(
+    runs: Sequence[RunFiles], *, is_json: bool, keys: Mapping[str, object] | None = None, others: float = 0.0
+) -> None:
     """Prints a table of the runs, plots their losses, and names the best configuration. ``keys``: extra entries for the
-    output of ``--json``."""
+    output of ``--json``. ``others``: the cores that other programs used during a run; if any, no winner is named."""
     from paceline.report.comparison import advice, compare, notes  # imports numpy, which takes time
     from paceline.report.plots import comparison_plot
 
@@ -176,6 +174,9 @@ def show_comparison(runs: Sequence[RunFiles], *, is_json: bool, keys: Mapping[st
     picture = runs[0].directory.resolve().parent / f"{datetime.now():%Y%m%d-%H%M%S}-compare.png"
     table = found.table()
     plot, result, told = comparison_plot(found, picture), advice(found), notes(found)
+    if others:
+        used = f"other programs used {others:.1f} of {plural(usable_cores(), 'core')}"
+        result = f"no recommendation: {used}, which distorts the times; stop them and measure again"
     shown = figures.shown(plot) if plot is not None else None
     if is_json:
         ways = {name: {"runs": [course.run.name for course in found.ways[name]], **row} for name, row in table.items()}
@@ -187,7 +188,7 @@ def show_comparison(runs: Sequence[RunFiles], *, is_json: bool, keys: Mapping[st
         "final loss": figures.loss,
         f"loss at {found.common:,} {found.unit}": figures.loss,
         f"s to loss {figures.loss(found.goal)}": "{:,.1f}".format,
-        "waiting": "{:.2f}".format,
+        "waiting": figures.percent,
     }
     rows = [[name, *map(_cell, row.values(), heads.values())] for name, row in table.items()]
     ours = screen()
@@ -203,5 +204,7 @@ def _cell(values: Sequence[float | None], form: Callable[[float], str]) -> str:
     if len(known) < 2:
         return form(known[0]) if known else "-"
     mean = form(fmean(known))
+    if form is figures.percent:
+        return f"{mean.removesuffix(' %')} ±{100 * stdev(known):.0f} %"
     decimals = len(mean.partition(".")[2])
     return f"{mean} ±{stdev(known):.1e}" if "e" in mean else f"{mean} ±{stdev(known):,.{decimals}f}"

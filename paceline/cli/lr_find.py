@@ -54,7 +54,7 @@ def find_rate(arguments: Sequence[str], flags: Flags, engine: Engine = run_here)
     path = rates_plot(rates, averaged(losses), rate, job.run_dir / f"lr-find-{program.name}.png")
     plot = figures.shown(path) if path is not None else None
     if rate is None:
-        console.say("take  unknown", "why   the loss has not fallen at any learning rate")
+        console.say("no recommendation", "why   the loss has not fallen at any learning rate")
     else:
         console.say(f"take  lr={rate:g}", "why   a tenth of the learning rate at which the loss was lowest")
     console.say(f"plot  {plot}")

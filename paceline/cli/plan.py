@@ -65,7 +65,8 @@ def run_plan(arguments: Sequence[str], flags: Flags, engine: Engine = run_here) 
         other = PeerMachine.measured(flags["peer"], os.environ, insecure=job.insecure)
     found, best, why = plan(job, program, engine, say)
     command = command_of(best, arguments, flags, settings) if best is not None else None
-    say(f"take  {command or 'unknown'}\nwhy   {why}")
+    say(f"take  {command}" if command else "no recommendation")
+    say(f"why   {why}")
     if best is not None and best.job.workers > 1 and not job.batches_per_step:
         say(f"note  {_note(best, found)}")
         say(f"      with --batches-per-step {best.job.workers}, any number of workers gives the same result")

@@ -117,7 +117,8 @@ def running_loss(series: Series, trained: FloatColumn, window: float) -> FloatCo
 
 def advice(found: Comparison) -> str:
     """Returns a sentence that names the configuration that first reaches the lowest loss common to all runs, or says
-    why there is no clear winner. Returns "" if there is only one configuration."""
+    why there is no clear winner. Recommends the winner only if each configuration has several runs. Returns "" if there
+    is only one configuration."""
     if len(found.ways) < 2:
         return ""
     if found.goal is None:
@@ -128,10 +129,13 @@ def advice(found: Comparison) -> str:
     near = [best, *(name for name in others if not _is_clear(times[best], times[name]))]
     if len(near) > 1:
         plain = [name for name in near if name.startswith("sync")]
-        also = f"; take {plain[0]}, whose result does not depend on timing" if plain else ""
+        also = f"; use {plain[0]}, whose result does not depend on timing" if plain else ""
         return f"no clear winner: {', '.join(near[:-1])} and {near[-1]} reach {loss} in about the same time{also}"
     gain = fmean(times[others[0]]) / max(fmean(times[best]), 1e-9)
-    return f"take {best}: it reaches {loss} {gain:.1f} times as fast as {others[0]}, the next"
+    result = f"reached {loss} {gain:.1f} times as fast as {others[0]}, the second best"
+    if min(map(len, times.values())) < 2:
+        return f"no recommendation from one seed: {best} {result}; confirm that with paceline compare --seeds 3"
+    return f"use {best}: it {result}"
 
 
 def _is_clear(faster: Sequence[float], slower: Sequence[float]) -> bool:

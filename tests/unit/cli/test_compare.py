@@ -54,11 +54,22 @@ def test_comparison_has_a_row_for_each_pace_and_a_picture(capsys: pytest.Capture
     assert [str(job.pace) for job in engine.jobs] == ["sync", "async", "local:16"]
     out = capsys.readouterr().out
     rows = [line.split() for line in out.splitlines()]
-    assert ["sync", "320", "2.00", "2.00", "0.1", "0.15"] in rows
+    assert ["sync", "320", "2.00", "2.00", "0.1", "15", "%"] in rows
     assert "result  no clear winner: sync, async and local:16 reach a loss of 2 in about the same time" in out
     plot = next(row[1] for row in rows if row and row[0] == "plot")
     assert Path(plot).is_file()
     assert Path(plot).parent == Path("runs")
+
+
+def test_nothing_is_recommended_if_other_programs_disturbed_one_run(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cores = iter([0.0, 1.7, 0.0, 0.0])
+    monkeypatch.setattr(compare, "used_by_others", lambda before, after: next(cores))
+    assert run_compare(["train.py"], {"pace": "sync,async", "seeds": "2"}, OneByOne()) == 0
+    out = capsys.readouterr().out
+    assert "result  no recommendation: other programs used 1.7 of " in out
+    assert " 15 ±0 %\n" in out
 
 
 @pytest.mark.slow

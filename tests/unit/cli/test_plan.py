@@ -72,7 +72,7 @@ def test_speedup_that_cannot_be_is_unknown(capsys: pytest.CaptureFixture[str], s
     assert run_plan(["train.py"], {}, Played(speeds=speeds)) == 0
     out = capsys.readouterr().out
     assert "2 workers, sync         unknown, other programs use the cores" in out
-    assert "take  unknown" in out
+    assert "\nno recommendation\n" in out
 
 
 def test_first_trial_is_repeated_if_it_was_too_slow_to_be_true(capsys: pytest.CaptureFixture[str]) -> None:

@@ -47,11 +47,14 @@ def test_losses_are_compared_after_the_samples_that_all_runs_have(tmp_path: Path
     assert first["waiting"] == [0.25]
 
 
-def test_the_way_that_reaches_the_common_loss_clearly_first_is_advised(tmp_path: Path) -> None:
+def test_the_way_that_reaches_the_common_loss_clearly_first_is_advised_after_two_seeds(tmp_path: Path) -> None:
     slow, quick = a_run(tmp_path, falling(4.0)), a_run(tmp_path, falling(4.0), pace="async", step_s=0.5)
     found = compare([slow, quick])
     assert [row["seconds_to_common_loss"] for row in found.table().values()] == [[99.0], [49.5]]
-    assert advice(found) == f"take async: it reaches a loss of {found.goal:.3g} 2.0 times as fast as sync, the next"
+    result = f"reached a loss of {found.goal:.3g} 2.0 times as fast as sync, the second best"
+    assert advice(found).startswith(f"no recommendation from one seed: async {result}; ")
+    again = a_run(tmp_path, falling(4.0), seed=1), a_run(tmp_path, falling(4.0), pace="async", step_s=0.5, seed=1)
+    assert advice(compare([slow, quick, *again])) == f"use async: it {result}"
 
 
 def test_no_way_is_advised_if_seeds_differ_more_than_ways(tmp_path: Path) -> None:
@@ -63,7 +66,7 @@ def test_no_way_is_advised_if_seeds_differ_more_than_ways(tmp_path: Path) -> Non
     found = compare(runs)
     assert [len(courses) for courses in found.ways.values()] == [2, 2]
     assert advice(found).startswith("no clear winner: async and sync reach")
-    assert "take sync" in advice(found)
+    assert "use sync" in advice(found)
 
 
 def test_runs_share_a_row_only_if_nothing_but_the_seed_differs(tmp_path: Path) -> None:
