@@ -33,7 +33,7 @@ def why_waited(job: Job, summary: Summary, cores: int, *, has_lost: bool = False
     if step_s < SHORT_STEP_S:
         workers = plural(job.workers, "worker")
         return f"steps of {1000 * step_s:.1f} ms are too short for {workers}: use a larger batch_size"
-    return "no worker was slow all the time, but one or the other was in most steps, as on a busy machine"
+    return "step times vary; is the machine busy?"
 
 
 def why_slower(job: Job, overhead: float, cores: int) -> str:

@@ -85,10 +85,10 @@ class Console:
                     self.say(f"run {figures.shown(Path(record.directory))}")
                 self.directory = record.directory
             case Wrapped():
-                parameters, size = figures.count(record.parameters), figures.size(record.size_bytes)
-                by = f"gradients by {record.groups}" if record.groups else f"{size} of shared memory"
-                by += f" ({record.reason})" if record.reason else ""
-                self.say(f"{self._job.name} · {parameters} parameters · {record.optimizer} · {by}")
+                line = f"{self._job.name} · {figures.count(record.parameters)} parameters · {record.optimizer}"
+                if record.groups or record.reason:
+                    line += f" · gradients by {record.groups or 'shared memory'}"
+                self.say(f"{line} ({record.reason})" if record.reason else line)
             case Notice():
                 self.has_lost |= record.kind == "died"
                 # A worker's exception: printed later if the worker is replaced, else reported as the run's final error
@@ -252,6 +252,8 @@ def result_line(summary: Summary, *more: str) -> str:
     """Returns ``done in 0:58 · loss 1.98 · waited 4 % of the time``, with ``more`` after the loss."""
     seconds = figures.duration(summary.seconds)  # excludes start-up time, as the printed speed does
     parts = [f"done in {seconds}" if summary.status == "done" else f"{summary.status} after {seconds} of training"]
+    if not summary.steps:
+        parts = [summary.status]  # without steps, the time of training is unknown
     if summary.loss is not None:
         parts.append(f"loss {figures.loss(summary.loss)}")
     parts += [*logged_values(summary.values), *more]
@@ -271,15 +273,15 @@ def result_line(summary: Summary, *more: str) -> str:
 
 
 def energy_line(summary: Summary) -> str:
-    """Returns a line with the energy and the CPU time that a run used, in total and per 1,000 samples. Returns "" if
-    the CPU time was not measured."""
+    """Returns a line with the energy, if known, and the CPU time that a run used, in total and per 1,000 samples.
+    Returns "" if the CPU time was not measured."""
     if summary.cpu_s is None:
         return ""
     cpu = f"{figures.rate(summary.cpu_s)} CPU seconds"
     if summary.cpu_s_per_1000 is not None:
         cpu += f", {figures.rate(summary.cpu_s_per_1000)} for 1,000 samples"
     if summary.energy_j is None:
-        return f"unknown: {summary.energy_from}; {cpu}"
+        return cpu
     each = summary.energy_j_per_1000
     more = f", {figures.energy(each)} for 1,000 samples" if each is not None else ""
     return f"{figures.energy(summary.energy_j)} by {summary.energy_from}, other programs included{more}; {cpu}"

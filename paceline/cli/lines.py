@@ -18,6 +18,7 @@ _VISIBLE |= dict.fromkeys([*range(0x80, 0xA0), *range(0x202A, 0x202F), *range(0x
 _LABEL = re.compile(r"\s*(?:\d\d:\d\d:\d\d |(?:error|warning|note|fix): +|[^\s:]+:? {2,})?")
 _COMMANDS = ("fix", "next", "take", "command")  # labels of lines that users paste into a shell
 _LAST_COMMAND = re.compile(r"(?<=: )paceline ")  # a command that ends a sentence: "Continue it: paceline resume"
+_SEPARATOR = " · "
 _WORD = re.compile(r"""(?:'[^']*'|"[^"]*")+(?!\S)|\S+""")  # matches a word; a quoted shell argument counts as one word
 
 
@@ -35,11 +36,27 @@ def folded(text: Text, width: int) -> Text:
     breaks, start = [], 0
     for line in text.plain.split("\n"):
         if cell_len(line) > width:
-            breaks += [(start + first, start + last, instead) for first, last, instead in _breaks(line, width)]
+            found = _breaks_between_items(line, width) or _breaks(line, width)
+            breaks += [(start + first, start + last, instead) for first, last, instead in found]
         start += len(line) + 1
     for first, last, instead in reversed(breaks):
         text = text[:first] + instead + text[last:]
     return text
+
+
+def _breaks_between_items(line: str, width: int) -> list[tuple[int, int, str]]:
+    """Like ``_breaks``, for a line such as ``done in 0:58 · loss 1.98``. Returns [] if an item is longer than a row."""
+    first, *items = line.split(_SEPARATOR)
+    if any(cell_len(item) + 2 > width for item in (first, *items)):
+        return []
+    breaks, end, cells = [], len(first), cell_len(first)
+    for item in items:
+        cells += len(_SEPARATOR) + cell_len(item)
+        if cells > width:
+            breaks.append((end, end + len(_SEPARATOR), "\n  "))
+            cells = 2 + cell_len(item)
+        end += len(_SEPARATOR) + len(item)
+    return breaks
 
 
 def _breaks(line: str, width: int) -> Iterator[tuple[int, int, str]]:

@@ -117,6 +117,7 @@ def _details(run: RunFiles) -> list[tuple[str, str]]:
         workers = figures.plural(info.workers, "worker")
         rows += [
             ("command", _command(info.argv)),
+            ("script", _script(run, info.argv)),
             ("started", info.started or "-"),
             ("processes", f"{workers}{servers}, pace {info.pace}, engine {info.engine}"),
             ("coordinator", run.coordinator if info.engine == "ssh" else ""),
@@ -130,7 +131,7 @@ def _details(run: RunFiles) -> list[tuple[str, str]]:
         rows += [
             ("samples", f"{summary.samples:,} in {figures.duration(summary.seconds)} of training"),
             ("speed", f"{figures.rate(summary.samples_per_s)} samples/s"),
-            ("energy", energy_line(summary)),
+            ("cpu" if summary.energy_j is None else "energy", energy_line(summary)),
             ("sent", f"{figures.size(summary.bytes_sent)} to other machines" if summary.bytes_sent else ""),
         ]
     rows.append(("time", _shares(run.directory)))
@@ -154,6 +155,14 @@ def _command(argv: list[str]) -> str:
     """Returns the command that started the run, such as ``paceline run train.py``."""
     program = Path(argv[0]).name if argv else "-"
     return shlex.join(["paceline" if program == "__main__.py" else program, *argv[1:]])
+
+
+def _script(run: RunFiles, argv: list[str]) -> str:
+    """Returns the script and its arguments if the command ``argv`` does not name it, as after a resume; else ""."""
+    script, args = run.setting("script"), run.setting("args")
+    if not isinstance(script, str) or Path(script) in map(Path, argv):
+        return ""
+    return shlex.join([script, *(args if isinstance(args, tuple) else ())])
 
 
 def _shares(directory: Path) -> str:

@@ -16,7 +16,7 @@ from tests.support.played import summary
         (4, 0.1, 2.0, ""),
         (4, 0.5, 2.0, "4 workers share 2 cores: use --workers 2"),
         (2, 0.5, 0.02, "steps of 1.0 ms are too short for 2 workers: use a larger batch_size"),
-        (2, 0.5, 2.0, "no worker was slow all the time, but one or the other was in most steps, as on a busy machine"),
+        (2, 0.5, 2.0, "step times vary; is the machine busy?"),
     ],
 )
 def test_waiting_is_explained_with_what_to_change(workers: int, waiting: float, seconds: float, reason: str) -> None:

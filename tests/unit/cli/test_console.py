@@ -69,7 +69,7 @@ def test_plain_output_is_lines_and_a_progress_line_every_ten_seconds() -> None:
 
     assert without_times(stream) == [
         "run runs/a",
-        "train · 1.6 M parameters · AdamW · 6.4 MB of shared memory",
+        "train · 1.6 M parameters · AdamW",
         "epoch 1/1   10 %  loss 2.00  320 samples/s  ETA 0:09",
         "epoch 1/1   20 %  loss 2.00  320 samples/s  ETA 0:08",
         "hello",
@@ -272,7 +272,7 @@ def test_ending_says_how_it_went() -> None:
         run="a", status="failed", pace="sync", workers=2, servers=0, steps=0, samples=0, seconds=0.0,
         samples_per_s=0.0, loss=None, waiting=0.0, bytes_sent=0,
     )  # fmt: skip
-    assert result_line(end) == "failed after 0.0 s of training · no step was recorded"
+    assert result_line(end) == "failed · no step was recorded"
 
 
 def test_energy_is_told_with_its_source_or_why_it_is_unknown() -> None:
@@ -282,6 +282,6 @@ def test_energy_is_told_with_its_source_or_why_it_is_unknown() -> None:
         end, cpu_s=1240.4, cpu_s_per_1000=0.9, energy_from="a virtual machine does not count it"
     )
     cpu = "1,240 CPU seconds, 0.9 for 1,000 samples"
-    assert energy_line(used) == f"unknown: a virtual machine does not count it; {cpu}"
+    assert energy_line(used) == cpu
     measured = msgspec.structs.replace(used, energy_j=41200.0, energy_j_per_1000=12.0, energy_from="2 processors")
     assert energy_line(measured) == f"41.2 kJ by 2 processors, other programs included, 12 J for 1,000 samples; {cpu}"

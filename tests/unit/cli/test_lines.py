@@ -102,3 +102,8 @@ def test_a_table_keeps_names_whole_and_moves_them_above_the_figures_where_rows_a
     assert len(shown) == lines
     assert all(len(line) <= width for line in shown)
     assert "20260131-0900-finetune" in terminal.getvalue()
+
+
+def test_a_line_of_items_is_wrapped_between_them() -> None:
+    line = "done in 7.1 s · loss 0.126 · val_acc 0.994 · 3,830 samples/s · waited 3 % of the time"
+    assert folded(Text(line), 80).plain == line.replace(" · waited", "\n  waited")

@@ -39,7 +39,7 @@ def test_a_run_is_told_from_header_to_next_step(capsys: pytest.CaptureFixture[st
     assert lines[1:] == [
         "loading PyTorch and starting 3 workers ...",
         "run runs/20260131-0901-train-sync",
-        "train · 1.6 M parameters · AdamW · 6.4 MB of shared memory",
+        "train · 1.6 M parameters · AdamW",
         "hello",
         "done in 2.0 s · loss 2.00 · 320 samples/s · waited 15 % of the time",
         "  plot    runs/20260131-0901-train-sync/plots/loss.png",

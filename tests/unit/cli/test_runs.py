@@ -5,8 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from paceline import config_file
 from paceline.cli.run import run_script
 from paceline.cli.runs import show_list, show_run
+from paceline.config import Job
 from paceline.engine.checkpoint.checkpoints import Checkpoints
 from paceline.errors import ScriptError, UsageError
 from tests.support.played import Played
@@ -95,3 +97,13 @@ def test_a_run_that_cannot_be_read_is_said(tmp_path: Path) -> None:
     (tmp_path / "broken" / "run.json").write_text('{"run": "bro')
     with pytest.raises(UsageError, match="cannot be read"):
         show_run(["broken"], {"run_dir": str(tmp_path)})
+
+
+def test_show_names_the_script_of_a_resumed_run(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    directory = runs / "20260131-0901-train-sync"
+    (directory / "config.toml").write_text(config_file.dump(Job("train"), "train.py", ("--note", "a b")))
+    info = json.loads((directory / "run.json").read_text())
+    for argv, is_named in ((["paceline", "resume"], True), (["paceline", "run", "./train.py"], False)):
+        (directory / "run.json").write_text(json.dumps(info | {"argv": argv}))
+        show_run(["train"], {})
+        assert (" train.py --note 'a b'\n" in capsys.readouterr().out) == is_named
