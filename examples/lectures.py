@@ -1,5 +1,6 @@
 """A recommender without a vocabulary: which rating, from 1 to 5, does a student give a lecture?
 
+    pip install '.[examples]'
     paceline run --workers 2 examples/lectures.py        # alone: python examples/lectures.py
 
 A rating has texts such as "student 17" and "lecturer 1002, service 0". paceline.ids makes 64-bit ids of them, and

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from paceline.cli.commands import COMMANDS, VALUED, subcommands
 from paceline.cli.options import OPTIONS, Flags, converted, descriptions, example_of, flag, flag_and_value
-from paceline.cli.source import words_of
+from paceline.cli.source import reads_arguments, words_of
 from paceline.config import OLD_OPTION
 from paceline.engine.process.program import MODULE, Script
 from paceline.errors import UsageError
@@ -45,6 +45,14 @@ _OF_TORCHRUN = (  # options of torchrun and accelerate that paceline refuses: th
     *("--nnodes", "--node-rank", "--master-addr", "--master-port", "--rdzv-backend", "--rdzv-endpoint", "--rdzv-id"),
     *("--num-machines", "--machine-rank", "--main-process-ip", "--main-process-port"),
 )
+_AUTOCAST = (
+    "the script sets the precision, not paceline",
+    'in the script, compute the loss within: with torch.autocast("cpu", dtype=torch.bfloat16):   ("cuda" on a GPU)',
+)
+ELSEWHERE = {  # option that other training tools have -> why paceline lacks it, and what to do instead
+    "--resume": ("paceline has a command that continues the last run, with its script and options", "paceline resume"),
+    **dict.fromkeys(("--precision", "--mixed-precision", "--amp", "--bf16", "--fp16"), _AUTOCAST),
+}
 _OTHER_LAUNCHERS = ("launch", "torchrun", "accelerate", "python", "python3", "mpirun", "train", "start", "exec")
 
 
@@ -218,7 +226,11 @@ def _unknown_option(word: str, known: Collection[str], tokens: Sequence[str], he
         return UsageError("--standalone is not needed: paceline run always uses this machine", fix=fix)
     what, close = f"unknown option {word!r}", nearest(word, known)
     script, moved = _behind_script(tokens, known)
-    if script is not None and (not close or word.strip("-").replace("_", "-") in words_of(script)):
+    is_of_script = script is not None and word.strip("-").replace("_", "-") in words_of(script)
+    if word in ELSEWHERE and not is_of_script:
+        why, fix = ELSEWHERE[word]
+        return UsageError(what, why=why, fix=fix)
+    if script is not None and (is_of_script or not close) and reads_arguments(script):
         return UsageError(what, why="the script's options come after the script", fix=moved)
     return UsageError(what, fix=replaced(tokens, word, close) if close else help)
 

@@ -30,6 +30,7 @@ from paceline.cli.dry_run import dry_run
 from paceline.cli.figures import plural
 from paceline.cli.options import Flags, ShowFlags, resolve, show_flags
 from paceline.cli.run import Engine, ResultExtras, measure, require_local, train
+from paceline.cli.script import example_file
 from paceline.config import Job
 from paceline.engine.process.machine_load import Usage, used_by_others
 from paceline.engine.process.program import Script
@@ -75,14 +76,14 @@ def example(name: str) -> Path:
     if name not in WORKERS:
         meant = name, nearest(name, WORKERS) or "text"
         raise UsageError(f"unknown demo {name!r}", why=f"the demos are {', '.join(WORKERS)}", meant=meant)
-    package = Path(paceline.__file__).parent
-    path = next((path for path in (package / "examples", package.parent / "examples") if path.is_dir()), None)
     script = f"{SCRIPTS.get(name, name)}.py"
-    if path is None or not (path / script).is_file():
-        raise HostError(f"demo {name} is not installed", why=f"{package / 'examples'} lacks {script}")
+    if (path := example_file(script)) is None:
+        raise HostError(
+            f"demo {name} is not installed", why=f"{Path(paceline.__file__).parent} lacks examples/{script}"
+        )
     if name == "digits" and importlib.util.find_spec("sklearn") is None:
         raise HostError("demo digits needs scikit-learn for its data", fix="pip install scikit-learn")
-    return path / script
+    return path
 
 
 _SHORT = ("--samples", str(TRIAL_STEPS * BATCH))

@@ -182,11 +182,13 @@ def _check_engine(job: Job, program: Script, settings: RunOptions) -> None:
     for option in ONLY_SEVERAL_MACHINES if job.engine == "local" else ():
         if settings.sources[option] != flag(option) or option in for_parties:
             continue
-        what, why = f"{flag(option)} is for runs on several machines; this run uses one machine", ""
         if option == "gpus":
-            what = "--gpus is for runs that Ray starts"
-            why = "without Ray, workers use a GPU if the script moves the model there: model.cuda()"
-        raise UsageError(what, why=why, options={"engine": "ray"})
+            why = "without Ray, start one worker for each GPU, and move the model there in the script: model.cuda()"
+            is_count = job.gpus >= 1 and settings.sources["workers"] != flag("workers")
+            workers = {"workers": int(job.gpus)} if is_count else {}
+            raise UsageError("--gpus is for runs that Ray starts", why=why, options={"gpus": None, **workers})
+        what = f"{flag(option)} is for runs on several machines; this run uses one machine"
+        raise UsageError(what, options={"engine": "ray"})
 
 
 def console_for(job: Job, show: ShowFlags) -> Console:
