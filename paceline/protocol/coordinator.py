@@ -27,6 +27,14 @@ from paceline.protocol.effects import (
 )
 from paceline.protocol.server_changes import Servers, replaced
 
+# A worker sends this text when its script trains before any run.wrap. The coordinator knows whether to show it.
+NEVER_WRAPPED = warning(
+    "the script never called run.wrap, so each worker trains a model of its own",
+    fix="add these two lines before the training loop:\n"
+    "    run = paceline.init()\n"
+    "    model, optimizer, loader = run.wrap(model, optimizer, loader)",
+)
+
 
 @dataclass
 class _Worker:
@@ -70,6 +78,7 @@ class Coordinator:
         # call number -> request, for collective calls whose shared memory is already allocated
         self._given: dict[int, messages.Wrap] = {}
         self._wraps = 0
+        self._has_warned_of_no_wrap = False
 
     @property
     def collectives(self) -> int:
@@ -129,6 +138,8 @@ class Coordinator:
         match message:
             case messages.Wrap():
                 return self._wrap(rank, message)
+            case messages.Alarm(text=text) if text == NEVER_WRAPPED:
+                return self._warn_of_no_wrap()
             case messages.Steps():
                 worker.step_reports += 1
                 if worker.makes_progress:
@@ -241,9 +252,14 @@ class Coordinator:
             return self._has_left(rank)
         if not self._have_all_ended:
             return []
-        if self._wraps or self.parties:  # no warning in vertical federated learning, where a script may only predict
-            return [StopServers()]
-        return [Tell("warning", _never_wrapped(len(self._workers))), StopServers()]
+        return [*self._warn_of_no_wrap(), StopServers()]
+
+    def _warn_of_no_wrap(self) -> list[Effect]:
+        # No warning in vertical federated learning, where a script may only predict.
+        if self._wraps or self.parties or self._has_warned_of_no_wrap:
+            return []
+        self._has_warned_of_no_wrap = True
+        return [Tell("warning", NEVER_WRAPPED)]
 
     def _replace(self, rank: int, worker: _Worker, what: str, failure: messages.Failed, then: str) -> list[Effect]:
         """Replaces a worker that has died, lets the other workers continue without a replacement, or fails the run.
@@ -330,16 +346,6 @@ class Coordinator:
         effects: list[Effect] = [Tell("leave", text, "worker", rank)]
         effects += self._open(rank) if rank < self.wanted and not self.is_ending else self._allocate_all()
         return [*effects, StopServers()] if self._have_all_ended else effects
-
-
-def _never_wrapped(workers: int) -> str:
-    whose = "the worker" if workers == 1 else f"each of the {workers} workers"
-    return warning(
-        f"the script never called run.wrap, so {whose} trained a model of its own",
-        fix="add these two lines before the training loop:\n"
-        "    run = paceline.init()\n"
-        "    model, optimizer, loader = run.wrap(model, optimizer, loader)",
-    )
 
 
 def _told_of(role: str, rank: int, failure: messages.Failed) -> str:

@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import os
+import re
+from collections.abc import Callable, Collection
 from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 from torch import nn, optim
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from paceline.engine.process.file_snapshot import FileSnapshot
 from paceline.params import kernels
 from paceline.params.optimizers import stepping
+from paceline.protocol.coordinator import NEVER_WRAPPED
 
 _STEPS = 10  # steps before an unwrapped optimizer is reported; meta-learning uses short-lived inner optimizers
+_WRAPS = re.compile(rb"(?<!textwrap)\.(?:wrap|store)\b|paceline\.fit\b|from paceline import")
 
 
 class UnwrappedOptimizers:
-    """Counts each optimizer's steps with torch's global step hook, which wrapped optimizers do not trigger."""
+    """Counts each optimizer's steps with torch's global step hook, which wrapped optimizers do not trigger.
+    Calls ``notify`` when an optimizer has reached ``_STEPS`` steps."""
 
-    def __init__(self) -> None:
+    def __init__(self, notify: Callable[[], None] = lambda: None) -> None:
+        self._notify = notify
         self._steps: WeakKeyDictionary[optim.Optimizer, int] = WeakKeyDictionary()
         self.has_new = False  # True if an optimizer has reached ``_STEPS`` steps since the last ``find``
         global _counting
@@ -29,7 +36,9 @@ class UnwrappedOptimizers:
         # Skip paceline's internal optimizers, which update plain tensors (shards), not ``nn.Parameter`` objects.
         if any(isinstance(one, nn.Parameter) for one in groups[0]["params"]):
             self._steps[optimizer] = steps = self._steps.get(optimizer, 0) + 1
-            self.has_new |= steps == _STEPS
+            if steps == _STEPS:
+                self.has_new = True
+                self._notify()
 
     def find(self, wrapped: Collection[optim.Optimizer]) -> list[str]:
         """Returns the class names of optimizers that have taken many steps, and are not among ``wrapped``."""
@@ -38,7 +47,18 @@ class UnwrappedOptimizers:
         return [type(one).__name__ for one in often if not all(inner in wrapped for inner in stepping(one))]
 
 
+def watch_for_no_wrap(files: FileSnapshot, tell: Callable[[str], None]) -> None:
+    """Calls ``tell`` with a warning when an optimizer has taken some steps. Does nothing if the user's files seem to
+    call ``run.wrap``, since a script may fit something else first. Call it before the script starts."""
+    sources = [text for path, text in files.contents.items() if path.endswith(".py") or path == files.script]
+    if sources and not any(map(_WRAPS.search, sources)):
+        global _from_the_start
+        worker = os.getpid()
+        _from_the_start = UnwrappedOptimizers(lambda: tell(NEVER_WRAPPED) if os.getpid() == worker else None)
+
+
 _counting: tuple[ref[UnwrappedOptimizers], ...] = ()
+_from_the_start: UnwrappedOptimizers | None = None  # keeps the counter of ``watch_for_no_wrap`` alive
 
 
 def _stepped(optimizer: optim.Optimizer, *_: Any) -> None:

@@ -24,6 +24,7 @@ import msgspec
 import torch
 
 from paceline.data.seeds import seed_all
+from paceline.engine.advice.unwrapped_optimizers import watch_for_no_wrap
 from paceline.engine.exchange.server import serve
 from paceline.engine.launcher.last_checkpoint import save_after
 from paceline.engine.process import context as contexts
@@ -124,6 +125,8 @@ def _work(forked: ForkArguments) -> None:
     follow_from_first_line(context)
     keep_handlers()
     keep_loaders()
+    if context.rank == 0:
+        watch_for_no_wrap(known.files, lambda text: context.channel.send(messages.Alarm(text)))
     try:
         run_program(forked)
     except SystemExit as end:

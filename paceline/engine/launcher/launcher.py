@@ -39,7 +39,7 @@ from paceline.memory.channel import Channel
 from paceline.memory.lock import Lock
 from paceline.memory.machine_limits import usable_cores
 from paceline.protocol import effects, messages
-from paceline.protocol.coordinator import Coordinator, how_ended, why_ended
+from paceline.protocol.coordinator import NEVER_WRAPPED, Coordinator, how_ended, why_ended
 from paceline.protocol.rounds import LEFT
 
 _TICK_S = 0.2  # time between two checks for Ctrl-C, output and stuck processes, if no message arrives
@@ -197,6 +197,8 @@ class Launcher:
                 self._processes.send(("worker", newcomer), message, descriptors)
                 for fd in descriptors:
                     os.close(fd)
+            case messages.Alarm(text=text) if text == NEVER_WRAPPED:
+                self._decide(effects.MessageCame(role, rank, message))
             case messages.Alarm(text=text, kind=messages.ONCE):
                 self._reports.alarm_once(text)
             case messages.Alarm(text=text, kind=kind):

@@ -19,6 +19,7 @@ import msgspec
 import torch
 
 from paceline.data.seeds import seed_all
+from paceline.engine.advice.unwrapped_optimizers import watch_for_no_wrap
 from paceline.engine.process import context as contexts
 from paceline.engine.process import main_module
 from paceline.engine.process.devices import take_own
@@ -87,6 +88,8 @@ def main(parent: int, hand: int = -1) -> NoReturn:
         task.files, Path(task.directory or worker.directory), f"worker {task.number}", worker.tell, why_not=why_not
     )
     _prepare(task, worker.job.seed)
+    if task.number == 0:
+        watch_for_no_wrap(task.files, worker.tell)
     try:
         main_module.run(task.script, task.args)
     except SystemExit as end:

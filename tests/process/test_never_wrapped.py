@@ -1,0 +1,51 @@
+"""A script that trains without ``run.wrap`` is warned while it trains, and a correct one is not."""
+
+import pytest
+
+from tests.support.processes.runner import Runner
+
+WARNING = "the script never called run.wrap"
+PLAIN = """
+import torch
+
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+def train():
+    for _ in range(20):
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+"""
+SHARING = """
+import torch
+
+import paceline
+
+def share(model):
+    paceline.init().wrap(model, torch.optim.SGD(model.parameters(), lr=0.1))
+"""
+
+
+@pytest.mark.parametrize("options", [(), pytest.param(("--hosts", "localhost:2"), marks=pytest.mark.long)])
+def test_the_warning_comes_once_and_before_the_script_ends(options: tuple[str, ...], runner: Runner) -> None:
+    waits = "import os, select\ntrain()\nwhile not os.path.exists('end'):\n    select.select([], [], [], 0.05)\n"
+    running = runner.start_run(PLAIN + waits, *options)
+    running.until(WARNING)
+    runner.write("end", "")
+    ended = running.end()
+    assert (ended.code, ended.err.count(WARNING)) == (0, 1)
+    assert "done · no step was recorded" in ended.err
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        pytest.param("train()\nfrom sharing import share\nshare(model)", id="fits something before it wraps"),
+        pytest.param("__import__('shar' + 'ing').share(torch.nn.Linear(2, 1))\ntrain()", id="a library wraps"),
+    ],
+)
+def test_a_script_that_wraps_is_not_warned(rest: str, runner: Runner) -> None:
+    runner.write("sharing.py", SHARING)
+    ended = runner.run(PLAIN + rest)
+    assert ended.code == 0, ended.err
+    assert WARNING not in ended.err
