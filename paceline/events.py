@@ -105,6 +105,14 @@ class Output(msgspec.Struct, frozen=True, tag="output"):
     text: str
 
 
+class LongWait(msgspec.Struct, frozen=True, tag="waiting"):
+    """Event for the progress line, not written to a file: workers have waited ``seconds`` for the processes ``whom``,
+    such as "worker 1". ``whom`` is empty when the wait is over."""
+
+    whom: tuple[str, ...]
+    seconds: float
+
+
 class Notice(msgspec.Struct, frozen=True, tag="notice"):
     """One line of events.jsonl. ``kind`` is a word such as "join", "leave", "died", "stop"; ``text`` is for users."""
 
@@ -148,7 +156,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True, tag="summary"):
     slow_worker: str = ""
 
 
-Record = Started | Wrapped | Epoch | Metric | Output | Notice | Summary
+Record = Started | Wrapped | Epoch | Metric | Output | LongWait | Notice | Summary
 
 
 def read_records(path: Path, kind: type[T]) -> Iterator[T]:

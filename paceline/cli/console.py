@@ -23,7 +23,8 @@ from paceline.cli.machine import machine
 from paceline.cli.output import screen as new_screen
 from paceline.cli.progress import ProgressLine, RunProgress
 from paceline.config import Job
-from paceline.events import Epoch, Metric, Notice, Output, Record, Started, Summary, Wrapped
+from paceline.errors import format_names
+from paceline.events import Epoch, LongWait, Metric, Notice, Output, Record, Started, Summary, Wrapped
 
 REDRAW_S = 0.1
 PLAIN_LINE_S = 10.0
@@ -61,6 +62,7 @@ class Console:
         self._open = ""  # the last line of the script's output, while it has no newline
         self._printed_s = 0.0  # time of the script's last output
         self._stale = False  # True if steps have finished since the progress line was last drawn
+        self._waiting: LongWait | None = None  # shown instead of speed and ETA while workers wait long
         # Messages of workers' exceptions, held back until it is known whether the run continues
         self._raised = list[str]()
         self.summary: Summary | None = None
@@ -77,10 +79,14 @@ class Console:
                 self._print(record.text)
                 if self._live and self._stale:
                     self._tick()  # catches up on steps that were not drawn because redraws are rate-limited
+            case LongWait() if self._live:
+                self._waiting = record if record.whom else None
+                self._due_s = self._due_s if record.whom else 0.0  # no further record may come to redraw the line
+                self._tick()
             case Epoch():
                 self.progress.epoch_begins(record)
             case Started():
-                self.progress = RunProgress(self._job)  # resets the progress, because the run may have restarted
+                self.progress, self._waiting = RunProgress(self._job), None  # the run may have restarted
                 if record.directory != self.directory:
                     self.say(f"run {figures.shown(Path(record.directory))}")
                 self.directory = record.directory
@@ -141,8 +147,10 @@ class Console:
         self._stale = False
         if self._live:
             self._due_s = now + REDRAW_S
+            standing, width = self.progress.standing(), self._screen.width - 1
+            line = waiting_line(standing, self._waiting, width) if self._waiting else live_line(standing, width)
             with self._screen.capture() as capture:
-                self._screen.print(live_line(self.progress.standing(), self._screen.width - 1), end="")
+                self._screen.print(line, end="")
             self._drawn = capture.get()
             self._redraw(ERASE + self._drawn)
         else:
@@ -218,6 +226,14 @@ def live_line(standing: ProgressLine, width: int) -> Text:
     else:
         facts = next((facts for facts in (fullest, shorter) if len(facts) <= room), shortest)
     line.append(f"  {facts}", style="not bold")
+    line.truncate(max(width, 1), overflow="ellipsis")
+    return line
+
+
+def waiting_line(standing: ProgressLine, waiting: LongWait, width: int) -> Text:
+    """Returns the progress line during a long wait: ``epoch 2   45 %  waiting for worker 1 (0:07)``."""
+    wait = f"waiting for {format_names(waiting.whom)} ({figures.clock(waiting.seconds)})"
+    line = Text.assemble((standing.label, "bold"), f"  {_facts(standing)[0]}  ", (wait, "yellow"), no_wrap=True)
     line.truncate(max(width, 1), overflow="ellipsis")
     return line
 

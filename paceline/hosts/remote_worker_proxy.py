@@ -152,7 +152,7 @@ def _await_worker(context: Context, mail: Mail, door: Door) -> Link:
                 )
             elif comes_again and not is_told and time.monotonic() > began_s + _SOON_S:
                 until = time.strftime("%H:%M:%S", time.localtime(time.time() + limit_s - _SOON_S))
-                text = f"waiting for {name} until {until} (--return-timeout {limit_s:g}); it trains on when it is back"
+                text = f"waiting for {name} to start again, until {until} (--return-timeout {limit_s:g})"
                 context.channel.send(messages.Alarm(text))
                 is_told = True
             elif not comes_again and door.come_s and time.monotonic() > began_s + door.come_s:

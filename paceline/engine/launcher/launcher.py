@@ -29,7 +29,7 @@ from paceline.engine.launcher.run_processes import ZYGOTE, RunProcesses
 from paceline.engine.launcher.scale_answers import ScaleAnswers
 from paceline.engine.launcher.scale_requests import ScaleSocket
 from paceline.engine.launcher.user_reports import Failure, UserReports
-from paceline.engine.launcher.watch import DeadlockCheck, IdleWatch, Whose
+from paceline.engine.launcher.watch import DeadlockCheck, IdleWatch, WaitWatch, Whose
 from paceline.engine.process.file_snapshot import DOCUMENT
 from paceline.engine.process.setup import Setup, decode_job
 from paceline.engine.steps.metrics import seconds_a_step
@@ -88,7 +88,7 @@ class Launcher:
         board = self._board = Board(segment.attach(descriptors[0]))
         lock = Lock(descriptors[0], board.journal)
         self._memories = Memories(board, lock)
-        self._standstill = DeadlockCheck(board, lock)
+        self._standstill, self._waits = DeadlockCheck(board, lock), WaitWatch(board)
         self._watch = IdleWatch(board, job.hang_timeout, reports.alarm)
         logs, count = reports.directory / "logs", job.workers + job.servers + job.parties_here
         self._processes = RunProcesses(channel, logs, msgspec.msgpack.encode(setup), descriptors, count)
@@ -410,9 +410,11 @@ class Launcher:
         self._watched_s += min(now_s - self._looked_s, _LONGEST_TICK_S)
         self._looked_s = now_s
         self._memories.mend()  # undoes a dead worker's unfinished writes to shared memory
+        alive = self._processes.alive
+        if (waiting := self._waits.news(alive, self._watched_s)) is not None:
+            self._reports.write(waiting)
         if self._failure is not None or self._stops:
             return
-        alive = self._processes.alive
         if (failure := self._standstill.find_deadlock(alive, self._watched_s)) is not None:
             self._take("launcher", 0, failure)
             return

@@ -13,6 +13,7 @@ from pathlib import Path
 from statistics import median
 
 from paceline.engine.process.activity import Activity, activity, state, stopped_child
+from paceline.events import LongWait
 from paceline.memory.board import AWAITS_A_PARTY, AWAITS_ITS_STAGES, AWAITS_OTHERS, COLLECTIVES, Board
 from paceline.memory.lock import Lock
 from paceline.protocol import messages
@@ -23,6 +24,7 @@ NOTED_S = 30.0  # how long a process may be idle, while others wait for it, befo
 _LOOK_S = 10.0  # most seconds between two checks of a process's CPU time and I/O
 _MEDIANS, _LONGEST = 20.0, 2.0
 _STOP_S = 10.0
+_SHOWN_S = 3.0  # how long workers wait for a process before the progress line names it
 _ALL_WAIT_S, _ANSWER_S = 3.0, 1.0
 Whose = tuple[str, int]  # role and rank of a process
 
@@ -158,6 +160,28 @@ class IdleWatch:
             since_s = now_s
         self._since[what] = value, since_s
         return now_s - since_s
+
+
+class WaitWatch:
+    """Finds the processes that workers have waited some seconds for, without finishing a step."""
+
+    def __init__(self, board: Board) -> None:
+        self._board, self._is_shown = board, False
+        self._since_s, self._samples = 0.0, 0
+
+    def news(self, alive: Collection[Whose], now_s: float) -> LongWait | None:
+        """Returns what the progress line should say, or None if there is no long wait and none has just ended."""
+        board, samples = self._board, sum(self._board.trained_samples)
+        workers = [rank for role, rank in alive if role == "worker" and board.gone[rank] != LEFT]
+        whom = [f"worker {rank}" for rank in sorted(workers) if board.is_awaited(rank)]
+        servers = sorted(rank for role, rank in alive if role == "server")
+        whom = whom or [f"server {rank}" for rank in servers if board.is_awaited(board.workers + rank)]
+        if not whom or samples != self._samples:
+            self._since_s, self._samples = now_s, samples
+        was_shown, self._is_shown = self._is_shown, now_s >= self._since_s + _SHOWN_S
+        if self._is_shown:
+            return LongWait(tuple(whom), now_s - self._since_s)
+        return LongWait((), 0.0) if was_shown else None
 
 
 class DeadlockCheck:

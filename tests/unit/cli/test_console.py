@@ -11,7 +11,7 @@ from rich.console import Console as Screen
 from paceline.cli.console import Console, energy_line, header, live_line, result_line
 from paceline.cli.progress import ProgressLine
 from paceline.config import Job
-from paceline.events import Epoch, Notice, Output, Started, Summary, Wrapped
+from paceline.events import Epoch, LongWait, Notice, Output, Started, Summary, Wrapped
 from paceline.protocol import messages
 from paceline.protocol.coordinator import Coordinator
 from paceline.protocol.effects import MessageCame, Tell
@@ -285,3 +285,15 @@ def test_energy_is_told_with_its_source_or_why_it_is_unknown() -> None:
     assert energy_line(used) == cpu
     measured = msgspec.structs.replace(used, energy_j=41200.0, energy_j_per_1000=12.0, energy_from="2 processors")
     assert energy_line(measured) == f"41.2 kJ by 2 processors, other programs included, 12 J for 1,000 samples; {cpu}"
+
+
+def test_the_progress_line_names_the_worker_that_the_others_wait_for() -> None:
+    terminal = Terminal()
+    console = live(terminal)
+    console(Epoch(0.1, 1, 100))
+    for step in range(1, 11):
+        console(metric(step))
+    console(LongWait(("worker 1",), 7.0))
+    assert terminal.lines() == ["epoch 1/1   10 %  waiting for worker 1 (0:07)"]
+    console(LongWait((), 0.0))
+    assert "ETA" in terminal.lines()[0]

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from paceline.engine.launcher.watch import IdleWatch
+from paceline.engine.launcher.watch import IdleWatch, WaitWatch
 from paceline.engine.process.activity import activity
+from paceline.events import LongWait
 from paceline.memory import segment
 from paceline.memory.board import AWAITS_OTHERS, Board
 
@@ -203,3 +204,14 @@ def test_a_process_may_end_while_its_threads_are_listed(tmp_path: Path, monkeypa
         monkeypatch.setattr(os, name, ends_first(getattr(os, name)))
     assert activity(tmp_path, 7).children == ()
     assert not (tmp_path / "7").exists()
+
+
+def test_a_long_wait_is_reported_until_a_step_ends(machine: Machine) -> None:
+    waits, alive = WaitWatch(machine.board), [("worker", 0), WORKER]
+    assert waits.news(alive, 10.0) is None
+    machine.board.asleep[0] = AWAITS_OTHERS
+    assert waits.news(alive, 11.0) is None
+    assert waits.news(alive, 15.0) == LongWait(("worker 1",), 5.0)
+    machine.board.trained_samples[0] += 4
+    assert waits.news(alive, 16.0) == LongWait((), 0.0)
+    assert waits.news(alive, 17.0) is None
