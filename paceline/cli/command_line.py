@@ -46,11 +46,11 @@ _OF_TORCHRUN = (  # options of torchrun and accelerate that paceline refuses: th
     *("--num-machines", "--machine-rank", "--main-process-ip", "--main-process-port"),
 )
 _AUTOCAST = (
-    "the script sets the precision, not paceline",
-    'in the script, compute the loss within: with torch.autocast("cpu", dtype=torch.bfloat16):   ("cuda" on a GPU)',
+    "the script sets the precision: it computes its loss in an autocast block",
+    'with torch.autocast("cpu", dtype=torch.bfloat16):  # "cuda" on a GPU',
 )
 ELSEWHERE = {  # option that other training tools have -> why paceline lacks it, and what to do instead
-    "--resume": ("paceline has a command that continues the last run, with its script and options", "paceline resume"),
+    "--resume": ("another command continues the last run, with its script and options", "paceline resume"),
     **dict.fromkeys(("--precision", "--mixed-precision", "--amp", "--bf16", "--fp16"), _AUTOCAST),
 }
 _OTHER_LAUNCHERS = ("launch", "torchrun", "accelerate", "python", "python3", "mpirun", "train", "start", "exec")

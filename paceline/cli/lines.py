@@ -36,7 +36,8 @@ def folded(text: Text, width: int) -> Text:
     breaks, start = [], 0
     for line in text.plain.split("\n"):
         if cell_len(line) > width:
-            found = _breaks_between_items(line, width) or _breaks(line, width)
+            between_items, between_words = _breaks_between_items(line, width), [*_breaks(line, width)]
+            found = between_items if 0 < len(between_items) <= len(between_words) else between_words
             breaks += [(start + first, start + last, instead) for first, last, instead in found]
         start += len(line) + 1
     for first, last, instead in reversed(breaks):

@@ -78,7 +78,7 @@ class Coordinator:
         # call number -> request, for collective calls whose shared memory is already allocated
         self._given: dict[int, messages.Wrap] = {}
         self._wraps = 0
-        self._has_warned_of_no_wrap = False
+        self.warns_of_no_wrap = True  # False after the warning, and if the script is not meant to train
 
     @property
     def collectives(self) -> int:
@@ -256,9 +256,9 @@ class Coordinator:
 
     def _warn_of_no_wrap(self) -> list[Effect]:
         # No warning in vertical federated learning, where a script may only predict.
-        if self._wraps or self.parties or self._has_warned_of_no_wrap:
+        if self._wraps or self.parties or not self.warns_of_no_wrap:
             return []
-        self._has_warned_of_no_wrap = True
+        self.warns_of_no_wrap = False
         return [Tell("warning", NEVER_WRAPPED)]
 
     def _replace(self, rank: int, worker: _Worker, what: str, failure: messages.Failed, then: str) -> list[Effect]:

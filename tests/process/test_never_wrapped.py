@@ -49,3 +49,8 @@ def test_a_script_that_wraps_is_not_warned(rest: str, runner: Runner) -> None:
     ended = runner.run(PLAIN + rest)
     assert ended.code == 0, ended.err
     assert WARNING not in ended.err
+
+
+def test_a_script_that_prints_its_help_is_not_warned(runner: Runner) -> None:
+    ended = runner.run("import argparse; argparse.ArgumentParser().parse_args()", args=["--help"])
+    assert (ended.code, WARNING in ended.err) == (0, False)

@@ -72,6 +72,7 @@ class Launcher:
         min_workers = None if job.has_remote_stages else job.min_workers
         coordinator = Coordinator(job.workers, job.servers, restarts=restarts, min_workers=min_workers)
         coordinator.parties = tuple(job.parties)
+        coordinator.warns_of_no_wrap = "--help" not in setup.args
         self._coordinator, self._answers = coordinator, ScaleAnswers(job, coordinator)
         self._saver = Saver(Checkpoints(reports.directory, job.keep), job.workers, reports.note, first_saved(job))
         self._saver.documents[DOCUMENT] = setup.files.without_contents()

@@ -163,7 +163,7 @@ def test_a_wrong_command_line_is_one_block_and_exit_code_2(
     says: list[str],
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "train.py").touch()
+    (tmp_path / "train.py").write_text("import argparse")
     assert answer(line.split()) == 2
     out, err = capsys.readouterr()
     assert out == ""
