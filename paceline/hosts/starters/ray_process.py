@@ -88,7 +88,7 @@ def main(parent: int, hand: int = -1) -> NoReturn:
         task.files, Path(task.directory or worker.directory), f"worker {task.number}", worker.tell, why_not=why_not
     )
     _prepare(task, worker.job.seed)
-    if task.number == 0:
+    if isinstance(worker, AdoptedWorker):  # a remote worker would send the warning only with its next call
         watch_for_no_wrap(task.files, worker.tell)
     try:
         main_module.run(task.script, task.args)
