@@ -23,7 +23,8 @@ from paceline.cli.machine import machine
 from paceline.cli.output import screen as new_screen
 from paceline.cli.progress import ProgressLine, RunProgress
 from paceline.config import Job
-from paceline.events import Epoch, Metric, Notice, Output, Record, Started, Summary, Wrapped
+from paceline.errors import format_names
+from paceline.events import Epoch, LongWait, Metric, Notice, Output, Record, Started, Summary, Wrapped
 
 REDRAW_S = 0.1
 PLAIN_LINE_S = 10.0
@@ -61,6 +62,7 @@ class Console:
         self._open = ""  # the last line of the script's output, while it has no newline
         self._printed_s = 0.0  # time of the script's last output
         self._stale = False  # True if steps have finished since the progress line was last drawn
+        self._waiting: LongWait | None = None  # shown instead of speed and ETA while workers wait long
         # Messages of workers' exceptions, held back until it is known whether the run continues
         self._raised = list[str]()
         self.summary: Summary | None = None
@@ -77,18 +79,22 @@ class Console:
                 self._print(record.text)
                 if self._live and self._stale:
                     self._tick()  # catches up on steps that were not drawn because redraws are rate-limited
+            case LongWait() if self._live:
+                self._waiting = record if record.whom else None
+                self._due_s = self._due_s if record.whom else 0.0  # no further record may come to redraw the line
+                self._tick()
             case Epoch():
                 self.progress.epoch_begins(record)
             case Started():
-                self.progress = RunProgress(self._job)  # resets the progress, because the run may have restarted
+                self.progress, self._waiting = RunProgress(self._job), None  # the run may have restarted
                 if record.directory != self.directory:
                     self.say(f"run {figures.shown(Path(record.directory))}")
                 self.directory = record.directory
             case Wrapped():
-                parameters, size = figures.count(record.parameters), figures.size(record.size_bytes)
-                by = f"gradients by {record.groups}" if record.groups else f"{size} of shared memory"
-                by += f" ({record.reason})" if record.reason else ""
-                self.say(f"{self._job.name} · {parameters} parameters · {record.optimizer} · {by}")
+                line = f"{self._job.name} · {figures.count(record.parameters)} parameters · {record.optimizer}"
+                if record.groups or record.reason:
+                    line += f" · gradients by {record.groups or 'shared memory'}"
+                self.say(f"{line} ({record.reason})" if record.reason else line)
             case Notice():
                 self.has_lost |= record.kind == "died"
                 # A worker's exception: printed later if the worker is replaced, else reported as the run's final error
@@ -141,8 +147,10 @@ class Console:
         self._stale = False
         if self._live:
             self._due_s = now + REDRAW_S
+            standing, width = self.progress.standing(), self._screen.width - 1
+            line = waiting_line(standing, self._waiting, width) if self._waiting else live_line(standing, width)
             with self._screen.capture() as capture:
-                self._screen.print(live_line(self.progress.standing(), self._screen.width - 1), end="")
+                self._screen.print(line, end="")
             self._drawn = capture.get()
             self._redraw(ERASE + self._drawn)
         else:
@@ -222,6 +230,14 @@ def live_line(standing: ProgressLine, width: int) -> Text:
     return line
 
 
+def waiting_line(standing: ProgressLine, waiting: LongWait, width: int) -> Text:
+    """Returns the progress line during a long wait: ``epoch 2   45 %  waiting for worker 1 (0:07)``."""
+    wait = f"waiting for {format_names(waiting.whom)} ({figures.clock(waiting.seconds)})"
+    line = Text.assemble((standing.label, "bold"), f"  {_facts(standing)[0]}  ", (wait, "yellow"), no_wrap=True)
+    line.truncate(max(width, 1), overflow="ellipsis")
+    return line
+
+
 def plain_line(standing: ProgressLine) -> str:
     return "  ".join([standing.label, *_facts(standing, logged=True, sent=True)])
 
@@ -252,6 +268,8 @@ def result_line(summary: Summary, *more: str) -> str:
     """Returns ``done in 0:58 · loss 1.98 · waited 4 % of the time``, with ``more`` after the loss."""
     seconds = figures.duration(summary.seconds)  # excludes start-up time, as the printed speed does
     parts = [f"done in {seconds}" if summary.status == "done" else f"{summary.status} after {seconds} of training"]
+    if not summary.steps:
+        parts = [summary.status]  # without steps, the time of training is unknown
     if summary.loss is not None:
         parts.append(f"loss {figures.loss(summary.loss)}")
     parts += [*logged_values(summary.values), *more]
@@ -271,15 +289,15 @@ def result_line(summary: Summary, *more: str) -> str:
 
 
 def energy_line(summary: Summary) -> str:
-    """Returns a line with the energy and the CPU time that a run used, in total and per 1,000 samples. Returns "" if
-    the CPU time was not measured."""
+    """Returns a line with the energy, if known, and the CPU time that a run used, in total and per 1,000 samples.
+    Returns "" if the CPU time was not measured."""
     if summary.cpu_s is None:
         return ""
     cpu = f"{figures.rate(summary.cpu_s)} CPU seconds"
     if summary.cpu_s_per_1000 is not None:
         cpu += f", {figures.rate(summary.cpu_s_per_1000)} for 1,000 samples"
     if summary.energy_j is None:
-        return f"unknown: {summary.energy_from}; {cpu}"
+        return cpu
     each = summary.energy_j_per_1000
     more = f", {figures.energy(each)} for 1,000 samples" if each is not None else ""
     return f"{figures.energy(summary.energy_j)} by {summary.energy_from}, other programs included{more}; {cpu}"

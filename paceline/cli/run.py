@@ -182,11 +182,13 @@ def _check_engine(job: Job, program: Script, settings: RunOptions) -> None:
     for option in ONLY_SEVERAL_MACHINES if job.engine == "local" else ():
         if settings.sources[option] != flag(option) or option in for_parties:
             continue
-        what, why = f"{flag(option)} is for runs on several machines; this run uses one machine", ""
         if option == "gpus":
-            what = "--gpus is for runs that Ray starts"
-            why = "without Ray, workers use a GPU if the script moves the model there: model.cuda()"
-        raise UsageError(what, why=why, options={"engine": "ray"})
+            why = "without Ray, start one worker for each GPU, and move the model there in the script: model.cuda()"
+            is_count = job.gpus >= 1 and settings.sources["workers"] != flag("workers")
+            workers = {"workers": int(job.gpus)} if is_count else {}
+            raise UsageError("--gpus is for runs that Ray starts", why=why, options={"gpus": None, **workers})
+        what = f"{flag(option)} is for runs on several machines; this run uses one machine"
+        raise UsageError(what, options={"engine": "ray"})
 
 
 def console_for(job: Job, show: ShowFlags) -> Console:
@@ -281,5 +283,5 @@ def _stopped(failure: PacelineError, console: Console, job: Job) -> Interrupted:
     if command := resume_command(Path(console.directory), job.engine):
         return Interrupted(f"Stopped{by}. Continue with: {command}")
     has_trained = console.summary is not None and console.summary.steps > 0
-    why = "the workers did not stop in time" if has_trained else "no step was finished"
-    return Interrupted(f"Stopped{by}. No checkpoint was saved: {why}.")
+    why = failure.why if has_trained else "no step was finished"
+    return Interrupted(f"Stopped{by}. No checkpoint was saved{f': {why}' if why else ''}.")

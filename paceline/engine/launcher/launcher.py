@@ -29,7 +29,7 @@ from paceline.engine.launcher.run_processes import ZYGOTE, RunProcesses
 from paceline.engine.launcher.scale_answers import ScaleAnswers
 from paceline.engine.launcher.scale_requests import ScaleSocket
 from paceline.engine.launcher.user_reports import Failure, UserReports
-from paceline.engine.launcher.watch import DeadlockCheck, IdleWatch, Whose
+from paceline.engine.launcher.watch import DeadlockCheck, IdleWatch, WaitWatch, Whose
 from paceline.engine.process.file_snapshot import DOCUMENT
 from paceline.engine.process.setup import Setup, decode_job
 from paceline.engine.steps.metrics import seconds_a_step
@@ -39,7 +39,7 @@ from paceline.memory.channel import Channel
 from paceline.memory.lock import Lock
 from paceline.memory.machine_limits import usable_cores
 from paceline.protocol import effects, messages
-from paceline.protocol.coordinator import Coordinator, how_ended, why_ended
+from paceline.protocol.coordinator import NEVER_WRAPPED, Coordinator, how_ended, why_ended
 from paceline.protocol.rounds import LEFT
 
 _TICK_S = 0.2  # time between two checks for Ctrl-C, output and stuck processes, if no message arrives
@@ -72,6 +72,7 @@ class Launcher:
         min_workers = None if job.has_remote_stages else job.min_workers
         coordinator = Coordinator(job.workers, job.servers, restarts=restarts, min_workers=min_workers)
         coordinator.parties = tuple(job.parties)
+        coordinator.warns_of_no_wrap = "--help" not in setup.args
         self._coordinator, self._answers = coordinator, ScaleAnswers(job, coordinator)
         self._saver = Saver(Checkpoints(reports.directory, job.keep), job.workers, reports.note, first_saved(job))
         self._saver.documents[DOCUMENT] = setup.files.without_contents()
@@ -88,7 +89,7 @@ class Launcher:
         board = self._board = Board(segment.attach(descriptors[0]))
         lock = Lock(descriptors[0], board.journal)
         self._memories = Memories(board, lock)
-        self._standstill = DeadlockCheck(board, lock)
+        self._standstill, self._waits = DeadlockCheck(board, lock), WaitWatch(board)
         self._watch = IdleWatch(board, job.hang_timeout, reports.alarm)
         logs, count = reports.directory / "logs", job.workers + job.servers + job.parties_here
         self._processes = RunProcesses(channel, logs, msgspec.msgpack.encode(setup), descriptors, count)
@@ -197,6 +198,8 @@ class Launcher:
                 self._processes.send(("worker", newcomer), message, descriptors)
                 for fd in descriptors:
                     os.close(fd)
+            case messages.Alarm(text=text) if text == NEVER_WRAPPED:
+                self._decide(effects.MessageCame(role, rank, message))
             case messages.Alarm(text=text, kind=messages.ONCE):
                 self._reports.alarm_once(text)
             case messages.Alarm(text=text, kind=kind):
@@ -345,6 +348,8 @@ class Launcher:
                 case effects.GiveUp(rank=rank):
                     self._give_up(rank)
                     board.wanted = self._coordinator.wanted
+                case effects.Tell(kind="interrupt", text=text) if self._interrupts.has_ctrl_c:
+                    self._reports.note("interrupt", f"{text}; press Ctrl-C again to quit at once")
                 case effects.Tell(kind=kind, text=text, role=role, rank=about, ends_run=ends_run):
                     self._reports.note(kind, text, role, about, ends_run=ends_run)
                 case effects.Abort(role=role, rank=rank, failure=failure):
@@ -406,9 +411,11 @@ class Launcher:
         self._watched_s += min(now_s - self._looked_s, _LONGEST_TICK_S)
         self._looked_s = now_s
         self._memories.mend()  # undoes a dead worker's unfinished writes to shared memory
+        alive = self._processes.alive
+        if (waiting := self._waits.news(alive, self._watched_s)) is not None:
+            self._reports.write(waiting)
         if self._failure is not None or self._stops:
             return
-        alive = self._processes.alive
         if (failure := self._standstill.find_deadlock(alive, self._watched_s)) is not None:
             self._take("launcher", 0, failure)
             return
@@ -441,7 +448,10 @@ class Launcher:
         if self._stops == 1:
             self._reports.note("interrupt", f"workers have not stopped within {self._watch.stop_s:.0f} s; ending them")
         if self._stops:
-            self._fail("launcher", 0, _INTERRUPTED)
+            why = "the workers did not stop in time"
+            if self._stops > 1:
+                why = "a second Ctrl-C or signal ended the workers at once"
+            self._fail("launcher", 0, msgspec.structs.replace(_INTERRUPTED, why=why))
         self._processes.kill_all()
 
     def _zygote_ended(self, status: int) -> None:
