@@ -89,11 +89,12 @@ class HostCopy:
             files = [file for file in listed if not any(_is_in(file[0], path) for path in self._links)]
             self._remember(_name(group), [file[0] for file in files])
             self._wanted += [file for file in files if not self._has(file)]
+        libc, version = platform.libc_ver()  # since Python 3.14, also the version of musl
         return {
             "root": os.path.join(self._root, _FROM),
             "python": os.path.join(self._root, _ENVIRONMENT, "bin", "python"),
             "machine": platform.machine(),
-            "libc": platform.libc_ver()[1],
+            "libc": version if libc == "glibc" else "",
             "free_bytes": shutil.disk_usage(self._root).free,
             "wanted": [file[0] for file in self._wanted],
             "linked": self._links,

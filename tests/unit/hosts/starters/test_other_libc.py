@@ -39,6 +39,7 @@ def on_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str, b
     ("libc", "said"),
     [
         (("", ""), "node7 has another C library than glibc"),
+        (("musl", "1.2.5"), "node7 has another C library than glibc"),
         (("glibc", "2.17"), "node7 has glibc 2.17, and this machine's Python needs 2.28"),
     ],
 )
