@@ -32,22 +32,25 @@ _ROWS = (torch.Tensor, np.ndarray, list, tuple, range)
 def summarize(loader: Any) -> DataSummary:
     """Returns a summary of a loader's data that does not depend on the batch size or on random transforms."""
     if isinstance(loader, list | tuple):  # of batches: the first one has the same first rows with any batch size
-        return DataSummary(
-            columns=_checksums(_by_shape(_columns(loader[0] if loader else None, "batch", None, _DEPTH)))
-        )
+        return DataSummary(columns=checksums(_by_shape(_columns(loader[0] if loader else None, "batch", None, _DEPTH))))
     # An object such as a prefetcher, or accelerate's loader, has the DataLoader as an attribute.
     found = [one for one in (loader, *getattr(loader, "__dict__", {}).values()) if is_data_loader(one)]
     if not found:
-        return DataSummary(columns=_checksums(_by_shape(_attributes(loader, "loader", None, _DEPTH))))
+        return DataSummary(columns=checksums(_by_shape(_attributes(loader, "loader", None, _DEPTH))))
     loader = found[0]
     if isinstance(loader.dataset, IterableDataset):  # a stream's length is an estimate, often in batches
-        return DataSummary(columns=_checksums(_by_shape(_attributes(loader.dataset, "dataset", None, _DEPTH))))
+        return DataSummary(columns=checksums(_by_shape(_attributes(loader.dataset, "dataset", None, _DEPTH))))
     samples, sampler = _len_or_none(loader.dataset), samplers_of(loader)[-1]
     sequences = _columns(loader.dataset, "dataset", samples, _DEPTH)
-    columns = _checksums(_by_shape(sequences) if loader.batch_sampler is None else sequences)
+    columns = checksums(_by_shape(sequences) if loader.batch_sampler is None else sequences)
     if isinstance(chosen := getattr(sampler, INDICES, None), _ROWS):
-        columns, samples = columns | _checksums([(f"sampler.{INDICES}", chosen)]), _len_or_none(chosen)
+        columns, samples = columns | checksums([(f"sampler.{INDICES}", chosen)]), _len_or_none(chosen)
     return DataSummary(samples, type(sampler).__name__, columns)
+
+
+def columns_of(data: Any, name: str) -> Iterator[tuple[str, Any]]:
+    """Yields the sequences in a data set or another iterable that may have a row for each sample, with their names."""
+    return _columns(data, name, None, _DEPTH)
 
 
 def _columns(data: Any, name: str, least: int | None, depth: int) -> Iterator[tuple[str, Any]]:
@@ -82,7 +85,7 @@ def _by_shape(columns: Iterable[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
     """Adds the shape of a row to each name. Rows may be batches, and those of different sizes are not compared."""
     for name, data in columns:
         shape: tuple[int, ...] = ()
-        with suppress(Exception):  # as in ``_checksums``
+        with suppress(Exception):  # as in ``checksums``
             parts = [*values_in(getattr(data, "iloc", data)[0], depth=2)]
             shape = (len(parts),) * (len(parts) > 1) + tuple(getattr(parts[0], "shape", ()))
         yield f"{name}{list(shape) or ''}", data
@@ -103,18 +106,19 @@ def _len_or_none(data: Any) -> int | None:
     return None
 
 
-def _checksums(columns: Iterable[tuple[str, Any]]) -> dict[str, Column]:
+def checksums(columns: Iterable[tuple[str, Any]]) -> dict[str, Column]:
+    """Returns the checksums of some rows of each column."""
     found = {}
     for name, data in islice(columns, _MOST_PARTS):
         length, by_position = _len_or_none(data) or 0, getattr(data, "iloc", data)
         even = {(length - 1) * part // _EVEN_ROWS for part in range(_EVEN_ROWS + 1)}
         rows = sorted(row for row in {*_FIXED_ROWS, *even} if 0 <= row < length)
         with suppress(Exception):  # a column that cannot be read so, such as a sparse tensor, is not compared
-            found[name] = {row: _checksum(by_position[row]) for row in rows}
+            found[name] = {row: checksum_of_row(by_position[row]) for row in rows}
     return found
 
 
-def _checksum(row: Any) -> int | float:
+def checksum_of_row(row: Any) -> int | float:
     """Returns a weighted sum of a row's values. It is a float only if the row has floats, and then changes little if
     they do."""
     return _weighted_sum(islice(values_in(row.tolist() if hasattr(type(row), "iloc") else row, depth=2), _MOST_VALUES))

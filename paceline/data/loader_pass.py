@@ -8,6 +8,8 @@ from collections.abc import Callable, Generator, Iterator, Sized
 from functools import partial
 from typing import Any, Protocol
 
+import torch
+
 from paceline.data.batch_copies import copy_of
 from paceline.data.read_ahead import ReadAhead
 from paceline.data.step_batches import Item as Item
@@ -196,6 +198,7 @@ class WorkerLoader(ABC):
     # Hook called before each loop over the loader. It returns None, except in a forked copy of the script, where it
     # returns batches that replace the loader's.
     before_pass: Callable[[Any], Iterator[Any] | None] | None = None
+    before_epoch: Callable[[], None] | None = None  # hook called before each loop that may compute gradients
 
     def __init__(self, index: int, passes: LoaderCalls) -> None:
         self._index, self._passes = index, passes
@@ -267,6 +270,8 @@ class WorkerLoader(ABC):
         self._number = number = self._number + 1
         ahead.end_deferred()
         training = passes.begin_loop(index, length_of(self))
+        if self.before_epoch is not None and training and torch.is_grad_enabled():
+            self.before_epoch()
         was_over = passes.over  # if training has ended, this loop is an evaluation or gets one dummy batch
         has_ended = False
         leases = passes.leases(index) if training else None

@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 from torch import nn
 
 from paceline.data.dealing import Dealing
+from paceline.engine.advice.not_compared import is_comparison_due
 from paceline.engine.epochs.stored_variables import RESUMED
 from paceline.engine.worker.local_seat import LocalSeat
 from paceline.engine.worker.worker import Worker
@@ -28,12 +29,12 @@ def comparisons(worker: object, models: Sequence[nn.Module], tell: Callable[[str
         return []
     job, seat = worker.job, worker.seat
     is_alone = seat.num_workers == 1
-    if (is_alone and (job.batches_per_step or 1) == 1) or job.check_first_step == "off":
+    if not is_comparison_due(job, seat.num_workers):
         return []
     if restart := seat.variable_calls.restart:
         if restart == RESUMED and worker.rank == 0:  # no error: the run's first step is past
             worker.before_first_step = partial(tell, "first step not compared: the run is resumed", "compared")
-        return []
+        return []  # if worker 0 was lost before it had compared, the launcher has said so
     if not isinstance(seat, LocalSeat) or job.stages > 1 or job.parties:
         if worker.rank == 0:
             why = "worker 0 is not on the coordinator's machine"

@@ -1,4 +1,5 @@
 """Compares the script's first gradients with those of one process, before worker 0 trains on its first batch.
+The comparison is repeated before later epochs, in which the script may have another loss.
 
 worker 0      next(loader) ── waits ──────────────────────────────────────── warns ── trains on its first batch
                  └─ fork ── reads samples ── waits ── waits ── waits ── compares the three gradients
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 import os
 import time
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -24,16 +26,20 @@ import msgspec
 from torch import nn
 
 from paceline.data.dealing import Dealing
+from paceline.engine.advice.not_compared import not_compared
+from paceline.engine.steps.worker_progress import Progress
+from paceline.engine.worker.local_seat import LocalSeat
 from paceline.engine.worker.worker import Worker
 from paceline.errors import ConfigError, warning
 from paceline.first_step.cut_off import NOT_ISOLATED, cut_off, give_up_for
 from paceline.first_step.forks import CRASHED, ScriptFork, fork, forked, give_up
-from paceline.first_step.gradients import Finding, Seen, carries, exceeds_rounding, judge
+from paceline.first_step.gradients import Finding, Seen, carries, exceeds_rounding, judge, size_of
 from paceline.first_step.halves import FIRST, OTHERS, SECOND, SWAPPED, WHOLE, BatchPart, MakeBatch, batches
 from paceline.first_step.inherited import reopen_files
 from paceline.first_step.script_copy import (
     BATCH_NORM,
     EVALUATES,
+    NO_BACKWARD,
     CopyRecorder,
     is_training,
     own_tables,
@@ -43,18 +49,25 @@ from paceline.first_step.script_copy import (
     why_no_copy,
 )
 from paceline.first_step.words import Told, words_for
+from paceline.paces import Sync
 
 _LIMIT_S = 20.0  # time limit in seconds for all attempts of the check together
+_QUICK_S = 3.0  # a comparison that has taken less is repeated with another batch
 _TRIES = 3  # number of loops over a loader in which the check is tried; the first ones may not be for training
+_NOT_TRAINING = (EVALUATES, NO_BACKWARD)
+EPOCHS = (2, 5, 20)  # epochs after which gradients are always compared; about 0.2 s each for a small model
+_TIME_SHARE = 0.01  # the comparison is repeated after other epochs if it takes at most this share of the time
+_LEAST_SIZE = 1e-3  # a gradient that has shrunk below this share of the first one may be mostly rounding
 
 
 class Result(msgspec.Struct):
     """The outcome of the first-step check. ``told``: the warning for the user, if any. ``unknown``: the reason if the
-    gradients could not be compared, else "".
+    gradients could not be compared, else "". ``size``: the norm of the whole batch's gradient.
     """
 
     told: Told = Told()
     unknown: str = ""
+    size: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -70,15 +83,18 @@ class _CopyStarted(Exception):
 
 
 class FirstStep:
-    """Checks once, on worker 0, that averaged gradients equal those of single-process training. Call it whenever the
+    """Checks on worker 0 that averaged gradients equal those of single-process training. Call it whenever the
     script begins to read a wrapped loader. ``tell``: shows a message; gets its text and its kind, such as "alarm".
     """
 
     def __init__(self, worker: Worker, models: Sequence[nn.Module], tell: Callable[[str, str], None]) -> None:
         self._worker, self._models, self._tell, self._left = worker, models, tell, _TRIES
-        self._took_s = 0.0
+        self._took_s = self._ended_s = 0.0  # how long the last comparison took, and when it ended
+        self._epochs = 0  # how many epochs were finished at the last comparison
+        self._first_size = 0.0  # the norm of the first gradient
+        self._compared: Callable[[], Dealing | None] = lambda: None  # a weak reference to the first step's loader
         self.has_told = False  # True if the user was warned
-        self.has_compared = self._has_stepped = False
+        self.has_compared = self._has_stepped = self._has_told_unchecked = False
         self._why_not = "the script took its first step outside of a loop over a wrapped loader"
         self._copy: _CopyStarted | None = None  # set only in a forked copy of the worker: that copy's task
         self._record: CopyRecorder
@@ -90,14 +106,45 @@ class FirstStep:
         """
         if self._copy is not None:
             return self._record.give(batches(dealing, self._choose))
-        if not self._left:
+        is_later = self.has_compared
+        if not (self._is_due_again(dealing) if is_later else self._left):
             return None
         if why := why_no_copy(self._worker, dealing):
             self._why_not = why
             return None
-        if self._has_stepped and not is_training(self._models):
+        if self._has_stepped and not is_later and not is_training(self._models):
             return None  # before the first step, a copy finds out whether the loop calls model.train() itself
-        result, begun_s = Result(), time.monotonic() - self._took_s
+        result = self._attempt(dealing)
+        if not isinstance(result, Result):
+            return result
+        if is_later:
+            self._report_later(result)
+        elif not result.unknown:
+            self._report(result, dealing)
+        else:
+            self._why_not = result.unknown
+            if self._left and (self._has_stepped or result.unknown not in _NOT_TRAINING):
+                self._left -= 1
+        return None
+
+    @property
+    def is_copy(self) -> bool:
+        """True in a copy of the worker that this check has forked."""
+        return self._copy is not None
+
+    def _is_due_again(self, dealing: Dealing) -> bool:
+        """True if the comparison is to be repeated before this epoch, since the script may have changed its loss."""
+        worker, epochs = self._worker, self._progress.passes
+        if self.has_told or worker.seat.over or not self._left or not isinstance(worker.job.pace, Sync):
+            return False
+        if epochs <= self._epochs or not (is_training(self._models) or dealing is self._compared()):
+            return False
+        is_cheap = self._took_s < _TIME_SHARE * (time.monotonic() - self._ended_s)
+        return is_cheap or epochs in EPOCHS
+
+    def _attempt(self, dealing: Dealing) -> Result | Iterator[Any]:
+        """Compares in forked copies. Returns the result in the worker, and the script's batches in a copy."""
+        result, begun_s = Result(), time.monotonic() - (0.0 if self.has_compared else self._took_s)
         for writes in (False, True):  # first try without allowing file writes: isolating them takes 0.3 s longer
             try:
                 with forked() as copy:
@@ -107,21 +154,16 @@ class FirstStep:
                     answer, why = copy.answer(until_s=begun_s + _LIMIT_S), copy.reason()
             except OSError as error:
                 answer = f"no copy could be started: {error.strerror}"
-            self._took_s = time.monotonic() - begun_s
+            self._ended_s = time.monotonic()
+            self._took_s = self._ended_s - begun_s
             if writes and why.startswith(NOT_ISOLATED):
                 break  # the first attempt has the reason that concerns the script
             result = Result(unknown=answer) if isinstance(answer, str) else _decoded(answer, why)
-            if isinstance(answer, str) or not result.unknown:
+            if isinstance(answer, str):
                 self._left = 0
-            if not self._left or result.unknown == EVALUATES:
+            if not self._left or result.unknown in ("", *_NOT_TRAINING):
                 break
-        if not result.unknown:
-            self._report(result.told)
-            return None
-        self._why_not = result.unknown
-        if self._left and result.unknown != EVALUATES:
-            self._left -= 1
-        return None
+        return result
 
     def before_step(self) -> None:
         """Says why nothing was compared, if so. Call it before the worker's first step. Raises ConfigError."""
@@ -129,8 +171,9 @@ class FirstStep:
         if not self.has_compared:
             tell_not_compared(self._worker, self._why_not, self._tell)
 
-    def _report(self, told: Told) -> None:
-        self.has_compared = True
+    def _report(self, result: Result, dealing: Dealing) -> None:
+        told, self._first_size, self._compared = result.told, result.size, weakref.ref(dealing)
+        self.has_compared, self._left, self._epochs = True, _TRIES, self._progress.passes
         if told.what and self._worker.job.check_first_step == "error":
             raise ConfigError(told.what, why=told.why, fix=told.fix)
         if told.what:
@@ -138,6 +181,30 @@ class FirstStep:
             self._tell(warning(told.what, why=told.why, fix=told.fix), "alarm")
         how = "not as in one process" if told.what else "as in one process"
         self._tell(f"first step {how}, compared in {self._took_s:.1f} s", "compared")
+
+    def _report_later(self, result: Result) -> None:
+        told, epochs = result.told, self._progress.passes
+        self._progress.start_clock()  # or worker 0 would seem slower than the others
+        if result.unknown in _NOT_TRAINING:
+            return
+        self._epochs, self._left = epochs, max(self._left - 1, 0) if result.unknown else _TRIES
+        if told.what:
+            self.has_told = True
+            self._tell(warning(f"in epoch {epochs + 1}, {told.what}", why=told.why, fix=told.fix), "alarm")
+        elif result.unknown:
+            self.tell_unchecked(epochs, result.unknown)
+
+    def tell_unchecked(self, epochs: int, why: str) -> None:
+        """Says, once, that a check after the first step has failed."""
+        if self.has_compared and not self._has_told_unchecked:
+            self._has_told_unchecked = True
+            self._tell(f"workers' gradients not compared after epoch {epochs}: {why}", "unchecked")
+
+    @property
+    def _progress(self) -> Progress:
+        seat = self._worker.seat
+        assert isinstance(seat, LocalSeat), "only workers beside the coordinator are copied"
+        return seat.progress
 
     def _in_copy(self, dealing: Dealing, *, writes: bool) -> Iterator[Any]:
         """Runs in the fork of worker 0 that compares gradients. That process forks further copies, and only in those
@@ -167,6 +234,7 @@ class FirstStep:
                 self._copy = copy
                 later = None if copy.later is None else partial(make, copy.later)
                 self._record = CopyRecorder(self._worker, self._models, copy.answer, still=copy.still, later=later)
+                self._record.is_whole = copy.part.samples == WHOLE
                 if copy.part.is_reseeded:
                     reseed_generators()
             else:
@@ -180,7 +248,7 @@ class FirstStep:
         copy, raises _CopyStarted instead of returning.
         """
         has_norm = any(isinstance(layer, BATCH_NORM) for model in self._models for layer in model.modules())
-        job, why = self._worker.job, ""
+        job, why, begun_s = self._worker.job, "", time.monotonic()
         # Try several ways to halve the batch: some scripts need a fixed batch size, and others divide by the number of
         # labels, which may be 0 in one half.
         for options in (
@@ -192,18 +260,24 @@ class FirstStep:
             seen = _run_all(options, later=self._later())
             if seen is None:
                 why = why or self._fork.reason() or CRASHED
-                if why == EVALUATES:
+                if why in _NOT_TRAINING:
                     break
                 continue
             found = judge(*seen)
             if found.kind == "unknown":
                 why = "the gradients are not finite"
                 continue
+            if found.kind == "equal" and time.monotonic() - begun_s < _QUICK_S:
+                found, seen, options = _with_uniform_halves(options) or (found, seen, options)
+            size = size_of(seen[0])
+            is_rounding = size < _LEAST_SIZE * self._first_size or not exceeds_rounding(found, seen[0])
+            if self.has_compared and found.kind != "writes" and is_rounding:
+                return Result()
             if found.kind == "divisor" and not (job.split_batches or job.balance):
                 found = Finding("equal")  # every worker's batch has the size by which the script divides
             if found.kind != "equal" and options.is_sorted and 0 in (seen[1].samples, seen[2].samples):
                 continue  # with a custom sample count, a half may count as 0 samples and still have a gradient
-            if found.kind != "equal":
+            if found.kind != "equal" and not options.is_uniform:
                 found = _without_noise(found, seen, options)
             is_norm = False
             if found.kind == "weights" and (usual := _run_all(replace(options, is_sorted=False))) is not None:
@@ -214,7 +288,7 @@ class FirstStep:
                 still = _run_all(options, still=True)
                 is_norm = still is not None and judge(*still).kind != "mixes"
             told = words_for(found, is_batch_norm=is_norm, splits=job.split_batches, per_step=job.batches_per_step)
-            return Result(told)
+            return Result(told, size=size)
         return Result(unknown=why)
 
     def _later(self) -> str | None:
@@ -222,6 +296,8 @@ class FirstStep:
         Returns None to skip that test.
         """
         assign = self._worker.job.assign
+        if self.has_compared:
+            return None
         if assign == "block" or any(
             isinstance(layer, nn.RNNBase) for model in self._models for layer in model.modules()
         ):
@@ -232,10 +308,23 @@ class FirstStep:
 
 def tell_not_compared(worker: Worker, why: str, tell: Callable[[str, str], None]) -> None:
     """Says that the first step was not compared. With ``--check-first-step error``, raises ConfigError instead."""
-    if worker.job.check_first_step == "error":
-        what = "the first step could not be compared with one process, as --check-first-step error demands"
-        raise ConfigError(what, why=why, fix="to train without the comparison: --check-first-step warn")
-    tell(f"first step not compared: {why}", "compared")
+    tell(not_compared(worker.job, why), "compared")
+
+
+def _with_uniform_halves(options: BatchPart) -> tuple[Finding, tuple[Seen, Seen, Seen], BatchPart] | None:
+    """Compares again, with copies of one sample in each half. Returns the outcome only if samples clearly interact.
+
+    A loss over the hardest half of a batch equals that of its halves whenever both have equally many hard samples.
+    """
+    options = replace(options, is_uniform=True)
+    seen = _run_all(options)
+    if seen is None or not (seen[1].samples and seen[2].samples):
+        return None
+    found = judge(*seen)
+    if found.kind == "weights" and min(found.shares) < 1e-3:  # the loss has chosen one of the two samples
+        found = replace(found, kind="mixes", names=tuple(seen[0].gradients))
+    is_clear = found.kind == "mixes" and exceeds_rounding(found, seen[0])
+    return (found, seen, options) if is_clear and _without_noise(found, seen, options).kind != "equal" else None
 
 
 def _without_noise(found: Finding, seen: tuple[Seen, Seen, Seen], options: BatchPart) -> Finding:

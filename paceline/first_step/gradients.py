@@ -119,6 +119,11 @@ def exceeds_rounding(found: Finding, whole: Seen) -> bool:
     return found.away > 100 * max(_LEAST, 8 * whole.rounding)
 
 
+def size_of(seen: Seen) -> float:
+    """Returns the approximate norm of a gradient."""
+    return _norm(_vector(seen.gradients, list(seen.gradients)))
+
+
 def carries(first: Seen, second: Seen) -> bool:
     """True if the gradient of a batch depends on the batch before it, though no step has changed the parameters."""
     names = sorted(first.later.keys() & second.later.keys())

@@ -32,19 +32,22 @@ class BatchPart:
 
     ``is_sorted``: True to make the halves as different as possible, False to keep the loader's order. ``is_double``:
     True to repeat each sample of a half, for scripts that need a fixed batch size. ``is_reseeded``: True to give the
-    script other random numbers than the other copies get.
+    script other random numbers than the other copies get. ``is_uniform``: True to fill each half with one sample.
     """
 
     samples: str = WHOLE
     is_sorted: bool = True
     is_double: bool = False
     is_reseeded: bool = False
+    is_uniform: bool = False
 
     def rows(self, ranks: Sequence[list[float]], size: int) -> list[int]:
         """Returns the indices of the selected samples, for batch size ``size``. ``ranks``: each sample's sort key."""
         ranked = sorted(range(len(ranks)), key=ranks.__getitem__) if self.is_sorted else list(range(size))
         half, times = max(1, size // 2), 1 + self.is_double
         first, second, others = ranked[:half], ranked[-half:], ranked[half:-half][:half]
+        if self.is_uniform:
+            first, second = first[:1] * half, second[-1:] * half
         return {
             WHOLE: first + second,
             SWAPPED: second + first,

@@ -27,13 +27,12 @@ from paceline.engine.variables.frames import running_scopes
 from paceline.engine.worker.local_seat import LocalSeat
 from paceline.engine.worker.worker import Worker
 from paceline.first_step.cut_off import cut_off, give_up_for
-from paceline.first_step.first_step import FirstStep
+from paceline.first_step.first_step import EPOCHS, FirstStep
 from paceline.first_step.forks import CRASHED, ScriptFork, forked
 from paceline.first_step.halves import BatchPart, MakeBatch, batches
 from paceline.first_step.script_copy import CopyRecorder, is_training, own_tables, read_seen, reads_rows, why_no_copy
 from paceline.protocol.messages import SameSamples
 
-_EPOCHS = (2, 5, 20)  # epochs after which workers compare gradients; about 0.1 s each for a small model
 _LIMIT_S = 5.0
 _TRIES = 3  # failed attempts in a row before the check gives up; a loop may not be for training
 _SAMPLES = BatchPart(is_sorted=False)
@@ -47,7 +46,7 @@ class SameSampleGradient:
     def __init__(self, worker: Worker, seat: LocalSeat, models: Sequence[nn.Module], first: FirstStep | None) -> None:
         """``first``: the check of the first step. If that has already warned the user, this check is skipped."""
         self._worker, self._seat, self._models, self._first = worker, seat, models, first
-        self._left, self._tries = set(_EPOCHS), _TRIES
+        self._left, self._tries = set(EPOCHS), _TRIES
         self._record: CopyRecorder | None = None  # set only in the forked copy of the worker
 
     def __call__(self, dealing: Dealing) -> Iterator[Any] | None:
@@ -55,7 +54,9 @@ class SameSampleGradient:
         if self._record is not None:
             return self._record.give(iter(()))
         epochs, left_out, first = self._seat.progress.passes, self._seat.left_out, self._first
-        if epochs not in self._left or (left_out is not None and left_out.asked_rank) or (first and first.has_told):
+        if epochs not in self._left or (first and (first.has_told or first.is_copy)):
+            return None
+        if left_out is not None and (left_out.asked_rank or left_out.has_partial_pass):
             return None
         if why_no_copy(self._worker, dealing) or not is_training(self._models):
             return None
@@ -71,9 +72,8 @@ class SameSampleGradient:
             self._tries -= 1
             if isinstance(answer, str) or not self._tries:
                 self._left.clear()  # give up: later checks would fail or time out as well
-                if first is not None and first.has_compared:
-                    why = answer if isinstance(answer, str) else why or CRASHED
-                    self._seat.tell(f"workers' gradients not compared after epoch {epochs}: {why}", "unchecked")
+                if first is not None:
+                    first.tell_unchecked(epochs, answer if isinstance(answer, str) else why or CRASHED)
             return None
         self._left.remove(epochs)
         self._tries = _TRIES

@@ -39,6 +39,7 @@ from paceline.params.table import is_window
 
 BATCH_NORM = nn.modules.batchnorm._BatchNorm
 EVALUATES = "the loop over the loader began like an evaluation, with the model in eval mode or without gradients"
+NO_BACKWARD = "the script computed no gradient in its loop over the loader"
 _MOST_BATCHES = 40  # most batches that a script may read before its first step
 _AFTER_STEP = 8  # most batches for a script with several optimizers, once one of them has stepped
 
@@ -108,6 +109,7 @@ class CopyRecorder:
         self._seen, self._batches, self._stepped = Seen(mark=mark), 0, set[int]()
         self._is_later = False  # True after the first step
         self.has_met = False  # True if the script has called ``run.sum`` or ``run.mean``
+        self.is_whole = False  # True if the script gets whole batches, so that it has no reason to skip them
         self._began_s = time.monotonic()
         self._random = SteadyRandom()  # type: ignore[no-untyped-call]
         norms = [layer for model in models for layer in model.modules() if isinstance(layer, BATCH_NORM)]
@@ -191,6 +193,8 @@ class CopyRecorder:
             # Skip the second step's gradient: not all optimizers have stepped, or the script has called ``run.sum`` or
             # ``run.mean``, which may synchronize its state across workers.
             os._exit(0)
+        if self.is_whole and not (self._stepped or self._has_backward):
+            give_up(NO_BACKWARD)
         if not self._stepped:
             give_up(f"the script took no optimizer step in {self._batches} batches of its loader")
         self._send()

@@ -71,6 +71,7 @@ class RemoteSeat(Caller):
         self._computed_s = 0.0  # how long the script has computed before the current step
         notes = self.notes
         self.tell, self.dropped, self.computes = notes.tell, notes.dropped, notes.computes
+        self.orders_rows = notes.orders_rows
         self.has_batch_norm, self.barrier = notes.has_batch_norm, self.proxy.barrier
         self.scale_step, self.leave_step, self.claim_batch = notes.scale_step, notes.leave_step, self.proxy.claim_batch
         told = self.proxy.introduce(around.host(rank), os.getpid())

@@ -221,13 +221,16 @@ class Reads(Message, frozen=True, tag=43):
     """Reports which data a worker's loader reads, so that the launcher can compare workers.
 
     ``fingerprint``: a hash of the whole dataset, of a stream's first batch (``is_batch``), or of the order of the
-    samples in this ``epoch``.
+    samples in this ``epoch``. With a ``column``, it is a hash of the order of that array's or list's rows, and
+    ``rows`` is a hash of the loop and of those rows in any order.
     """
 
     loader: int
     fingerprint: int
     is_batch: bool = False
     epoch: int = 0
+    column: str = ""
+    rows: int = 0
 
 
 class Writes(Message, frozen=True, tag=45):

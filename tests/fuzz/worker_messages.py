@@ -108,6 +108,7 @@ def _notes() -> list[Any]:
     notes.forbid_replay()
     notes.mute(True)
     notes.computes(3)
+    notes.orders_rows("dataset.x", 3, 4)
     notes.has_batch_norm()
     notes.scale_step(0.5)
     notes.leave_step()

@@ -7,7 +7,7 @@ the number of workers may adjust its schedules to it.
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 from torch import nn
@@ -16,7 +16,7 @@ from paceline.engine.advice.unwrapped_optimizers import UnwrappedOptimizers
 from paceline.engine.checkpoint import schedulers
 from paceline.engine.epochs.past_passes import mark_of
 from paceline.engine.process.context import Context
-from paceline.engine.steps.worker_progress import Progress
+from paceline.engine.steps.worker_progress import PartialPass, Progress
 from paceline.errors import warning
 from paceline.params.table import is_remote, is_window
 
@@ -38,6 +38,24 @@ def _not_wrapped(trained: str) -> str:
         f"an optimizer is not wrapped, so each worker trained its own copy of {trained}",
         fix="model, optimizer, loader = run.wrap(model, optimizer, loader), also for those created later",
     )
+
+
+def _not_whole(line: str) -> str:
+    return warning(
+        f"the loop at {line} does not train, and gives each worker only its own part of the "
+        "data: a mean, count or vocabulary from it differs from that of one process",
+        why="the loader is wrapped, so its batches are divided among the workers, and no run.sum follows the loop",
+        fix="read all data there: for batch in DataLoader(dataset, batch_size=256); or add up the parts: "
+        "total, count = run.sum(total, count)",
+    )
+
+
+def _is_summed(done: PartialPass, passes: Sequence[PartialPass], summed_at: int) -> bool:
+    """True if a ``run.sum`` may have added up the results of a pass. A sum after an evaluation of other data, such as a
+    baseline accuracy, is not for an earlier pass in training mode."""
+    later = (one for one in passes if one.begun > done.begun and one.loader != done.loader and not one.trains)
+    evaluation = next(later, None) if done.trains else None
+    return done.begun < (summed_at if evaluation is None else evaluation.summed_at)
 
 
 def _own_parameters(model: nn.Module) -> list[tuple[str, nn.Parameter]]:
@@ -76,8 +94,11 @@ class LeftOut:
         self._early: set[int] = set()  # ``id`` of each scheduler that was created before the first loader was wrapped
         self._has_unwrapped = False  # True once an optimizer was found that the script steps but has not wrapped
         self._has_unsummed = False  # True once an evaluation was found whose results were not added up
+        self.has_partial_pass = False  # True once the user was warned of a loop that reads a part of the training data
         # Parameters that a wrapped optimizer trained before the script changed its parameter list.
         self.were_wrapped: list[nn.Parameter] = []
+        self._steps = 0  # the worker's number of steps when such loops were last looked for
+        self._named_from = -1  # batch count at the start of the last such loop
         self._found: set[str] = set()  # beginnings of the warnings that were already given
 
     def wrapped(self, model: nn.Module) -> None:
@@ -90,15 +111,25 @@ class LeftOut:
         self._has_loader = True
 
     def find_new(
-        self, exchanges: Sequence[Any], loaders: int, progress: Progress, *, at_end: bool, read_by: int | None = None
+        self,
+        exchanges: Sequence[Any],
+        loaders: int,
+        progress: Progress,
+        *,
+        at_end: bool,
+        read_by: int | None = None,
+        reading: Collection[int] = (),
     ) -> list[str]:
         """Returns new warnings about what the script has not wrapped. Call it after each step, before each batch, and
-        ``at_end`` of the script. ``loaders``: number of wrapped loaders. ``read_by``: the thread that reads them."""
+        ``at_end`` of the script. ``loaders``: number of wrapped loaders. ``read_by``: the thread that reads them.
+        ``reading``: the loaders that the script is iterating over."""
         is_read_elsewhere = read_by not in (None, threading.get_ident())
         found = [_READ_ELSEWHERE] * is_read_elsewhere
         if at_end or self.is_due or (progress.own_steps if exchanges else progress.batches) == _FIRST:
             found = [*self._told, *self.of_models(exchanges), *self._of_loaders(loaders, progress)]
             found += [] if self.asked_rank or self.asked_number else self._of_schedules(exchanges, progress)
+        if progress.own_steps > self._steps and not (is_read_elsewhere or at_end):
+            found += self._of_partial_passes(progress, reading)
         is_not_summed = self._is_not_summed(loaders, progress, at_end=at_end)
         if is_not_summed and not (is_read_elsewhere or self._told or self.of_models(exchanges) or self._has_unwrapped):
             found.append(_NOT_SUMMED)
@@ -111,10 +142,24 @@ class LeftOut:
         """True if another optimizer, perhaps unwrapped, has taken enough steps that the check should run again."""
         return self._optimizers is not None and self._optimizers.has_new
 
+    def _of_partial_passes(self, progress: Progress, reading: Collection[int]) -> list[str]:
+        """Returns a warning if the script has read training data without training before this step, and has not added
+        up the workers' results."""
+        passes, progress.partial_passes = progress.partial_passes, []
+        is_first_step, self._steps = not self._steps, progress.own_steps
+        passes = [one for one in passes if not _is_summed(one, passes, progress.summed_at)]
+        passes = [one for one in passes if one.loader in reading or (is_first_step and one.trains)]
+        if not passes or self.has_store or self._has_own_data:
+            return []
+        has_told, self.has_partial_pass, self._named_from = self.has_partial_pass, True, passes[-1].begun
+        return [] if has_told else [_not_whole(passes[0].line)]
+
     def _is_not_summed(self, loaders: int, progress: Progress, *, at_end: bool) -> bool:
         if self.has_store or self.asked_rank or self._context is None or self._has_own_data:
             return False
         if progress.evaluated_from < max(progress.summed_at, 0):  # no evaluation since the last run.sum or run.mean
+            return False
+        if progress.evaluated_from == self._named_from:
             return False
         evaluated, trained = self._context.board.evaluated, self._context.board.trained
         if at_end:

@@ -67,6 +67,15 @@ class ScriptChecks:
         return "" if other is None else _both(rank, other)
 
     def _compare_data(self, rank: int, reads: messages.Reads) -> str:
+        if reads.column:
+            both = self._differing(rank, reads.fingerprint, "order", reads.column, reads.rows)
+            return both and warning(
+                f"{both} do not have the same data: each has shuffled `{reads.column}` in another way",
+                why="workers divide the samples by index, so some samples are used twice and others never",
+                fix="DataLoader(dataset, batch_size=32, shuffle=True) in place of the script's own shuffle; or one "
+                "seed for all: np.random.default_rng(epoch).shuffle(rows), random.Random(epoch).shuffle(rows), "
+                "torch.randperm(n, generator=torch.Generator().manual_seed(epoch))",
+            )
         both = self._differing(rank, reads.fingerprint, "data", reads.loader, reads.is_batch, reads.epoch)
         if not both:
             return ""
@@ -122,7 +131,7 @@ class ScriptChecks:
             return ""
         return warning(
             f"{_both(0, other)} compute different gradients from the same samples",
-            why="for this epoch, each script has set something by losses of its own, or at random",
+            why="each script has set something by its own losses, by its own part of the data, or at random",
             fix="loss = run.mean(loss) before the script decides by it; random choices may differ",
         )
 

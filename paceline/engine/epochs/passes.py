@@ -16,6 +16,9 @@ from paceline.engine.epochs.parking import Parking
 from paceline.engine.epochs.past_passes import PastPasses
 from paceline.engine.epochs.position import done_in, key_of
 from paceline.engine.epochs.worker_parts import Parts
+from paceline.engine.steps.place import script_place
+from paceline.engine.steps.worker_progress import PartialPass
+from paceline.engine.variables.frames import uses_loop_items
 from paceline.errors import ConfigError, warning
 from paceline.protocol import messages
 from paceline.protocol.rounds import APART
@@ -37,6 +40,8 @@ class Passes(Batches):
         self._taken: dict[int, tuple[int, int, int | None]] = {}
         self._stored_variables = parts.stored_variables
         self._replayed_from: dict[int, int] = {}  # loader -> version counter of the gradients when its replay began
+        # On worker 0: loader -> the script's line of the last loop over it; "" if that loop ignores its batches.
+        self._lines: dict[int, str] = {}
         self._past = PastPasses(parts.context.directory)
         self.has_begun = False  # True once the script has iterated over a wrapped loader
         self.read_by: int | None = None  # ID of the thread that began the last loop over a loader
@@ -106,6 +111,7 @@ class Passes(Batches):
 
     def _begin_loop(self, loader: int, length: int | None, is_training: bool, marks: int) -> tuple[bool, int, bool]:
         self._marks = marks
+        self._lines[loader] = script_place()[1] if self._rank == 0 and uses_loop_items() else ""
         if self._ending.departed:
             return False, 0, False
         if self._loaded is not None:
@@ -227,9 +233,13 @@ class Passes(Batches):
             return
         self._undo_ghost()
         self._ending.raise_if_interrupted()
+        latest, progress = self._latest[loader], self._progress
         if self._finish(loader, marks):
-            self._progress.send_metrics()
+            progress.send_metrics()
             self._meet(loader)
+        elif progress.evaluated_from == latest.begun and (line := self._lines.pop(loader, "")):
+            done = PartialPass(loader, latest.begun, line, latest.trains, progress.summed_at)
+            progress.partial_passes.append(done)
 
     def _end_steps(self, loader: int) -> None:
         self._close_steps(loader)

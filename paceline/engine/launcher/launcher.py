@@ -16,6 +16,7 @@ from collections import deque
 import msgspec
 
 from paceline import errors, events
+from paceline.engine.advice.not_compared import is_comparison_due, not_compared
 from paceline.engine.advice.script_checks import ScriptChecks
 from paceline.engine.checkpoint.checkpoints import Checkpoints
 from paceline.engine.checkpoint.saver import Saver
@@ -76,6 +77,8 @@ class Launcher:
         self._saver = Saver(Checkpoints(reports.directory, job.keep), job.workers, reports.note, first_saved(job))
         self._saver.documents[DOCUMENT] = setup.files.without_contents()
         self._checks, self._rows = ScriptChecks(), RowReports(self._saver, setup.resume)
+        # True until worker 0 has said whether the first step is that of one process
+        self._awaits_comparison = is_comparison_due(job, job.workers) and not setup.resume
         self._stops = 0  # number of handled requests to stop the run
         self._abandoned = ""  # why another thread has asked to end the run as failed; "" if none has
         self._failure: Failure | None = None  # the run's first failure
@@ -200,6 +203,7 @@ class Launcher:
             case messages.Alarm(text=text, kind=messages.ONCE):
                 self._reports.alarm_once(text)
             case messages.Alarm(text=text, kind=kind):
+                self._awaits_comparison &= kind != "compared"
                 self._reports.note(kind, text)
             case messages.ZygoteReady(versions=versions):
                 self._reports.info.versions = versions
@@ -256,6 +260,12 @@ class Launcher:
             self._decide(effects.MessageCame(role, rank, messages.Finished()))
             self._board.wake_all()
         self._decide(end)
+        if (role, rank) == ("worker", 0) and self._awaits_comparison and not (has_left or self._failure or self._stops):
+            self._awaits_comparison = False  # a replacement does not compare: the others may train on meanwhile
+            try:
+                self._reports.note("compared", not_compared(self._job, "worker 0 was lost before it had compared"))
+            except errors.ConfigError as error:
+                self._take("launcher", 0, messages.Failed.of(error))
 
     def _answer(self, question: messages.AnyMessage) -> messages.AnyMessage:
         """Answers a request of ``paceline scale`` or ``paceline stop``, or of the thread that starts remote workers."""

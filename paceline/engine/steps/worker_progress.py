@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from paceline.engine.exchange.exchange import Exchange
 from paceline.engine.exchange.meeting import Round
@@ -16,6 +17,20 @@ from paceline.memory.channel import Closed
 from paceline.protocol import messages
 
 _FLUSH_S = 0.2
+
+
+@dataclass(frozen=True)
+class PartialPass:
+    """A finished loop without gradients over this worker's part of a loader. ``begun``: the batch count at its start.
+    ``line``: such as "train.py:41". ``trains``: True if it began in training mode, with autograd on.
+    ``summed_at``: the batch count at the last ``run.sum`` before its end.
+    """
+
+    loader: int
+    begun: int
+    line: str
+    trains: bool
+    summed_at: int
 
 
 class Progress:
@@ -34,6 +49,7 @@ class Progress:
         self.batches = 0  # number of batches that the script has got
         self.evaluated_from = -1  # batch count at the start of the last finished evaluation; -1 if there was none
         self.summed_at = -1  # batch count at the last call of ``run.sum`` or ``run.mean``; -1 before the first
+        self.partial_passes: list[PartialPass] = []  # since the last optimizer step
         self.samples_before: dict[int, int] = {}  # loader index -> total samples read when its last iteration began
         self.batch_samples = 1
         self.own_steps = 0  # number of steps of all optimizers of this worker

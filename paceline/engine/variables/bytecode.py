@@ -97,6 +97,19 @@ def needs_item(code: CodeType, offset: int) -> bool:
     return any(one.argval == "next" and _start(one) == _start(call) for one in graph.instructions[:here])
 
 
+@cache
+def ignores_items(code: CodeType, offset: int) -> bool:
+    """True if ``offset`` is the head of a ``for`` loop whose body reads none of the loop's variables."""
+    graph = _graph(code)
+    head = graph.instructions[graph.index_of(offset)]
+    if head.opname != "FOR_ITER" or not (targets := targets_of(code, Loop(head.offset, 0))):
+        return False
+    body = [one for one in graph.instructions if head.offset < one.offset < head.argval]
+    if any(one.opname in ("STORE_DEREF", "STORE_GLOBAL") for one in body):  # another function may read the item
+        return False
+    return targets.isdisjoint(_shared_globals(code).union(*(_accesses(one)[0] for one in body)))
+
+
 def _start(instruction: dis.Instruction) -> tuple[int | None, int | None]:
     where = instruction.positions or dis.Positions()
     return where.lineno, where.col_offset

@@ -16,7 +16,14 @@ from types import CellType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
 from paceline.engine.process.user_traceback import is_paceline_file, is_users, is_users_module, module_of
-from paceline.engine.variables.bytecode import Liveness, catches_stop, enclosing_loops, liveness, needs_item
+from paceline.engine.variables.bytecode import (
+    Liveness,
+    catches_stop,
+    enclosing_loops,
+    ignores_items,
+    liveness,
+    needs_item,
+)
 
 _WORD = ctypes.sizeof(ctypes.c_void_p)
 CAN_READ_STACK = sys.implementation.name == "cpython" and sys.version_info < (3, 15)
@@ -77,6 +84,12 @@ def is_item_needed() -> bool:
     """True if the script waits in a ``next(iterator)``, and is not prepared for the iterator's end."""
     places = [(frame.f_code, frame.f_lasti) for frame, _ in _users_frames()]
     return bool(places) and needs_item(*places[0]) and not any(catches_stop(*place) for place in places)
+
+
+def uses_loop_items() -> bool:
+    """False if the script waits in a ``for`` loop that never reads its own variables, as one that only counts does."""
+    frame = next((frame for frame, _ in _users_frames()), None)
+    return frame is None or not ignores_items(frame.f_code, frame.f_lasti)
 
 
 def imported_modules(scopes: Mapping[str, Scope]) -> dict[str, Scope]:

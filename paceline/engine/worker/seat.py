@@ -195,6 +195,9 @@ class Seat(Protocol):
     def computes(self, mark: int) -> None:
         """Reports a hash of this worker's first gradients. The launcher warns if two workers have the same."""
 
+    def orders_rows(self, column: str, rows: int, order: int) -> None:
+        """Reports hashes of a column of the data. The launcher warns if two workers differ only in the ``order``."""
+
     def has_batch_norm(self) -> None:
         """Reports that the script's model has batch norm, to warn about it. Only called with ``--balance``."""
 

@@ -281,6 +281,9 @@ class SeatSteps(Parts):
         if not self._board.deaths[self.rank]:
             self._channel.send(messages.Computes(mark, self.progress.batches > 0))
 
+    def orders_rows(self, column: str, rows: int, order: int) -> None:
+        self._channel.send(messages.Reads(0, order, column=column, rows=rows))
+
     def has_batch_norm(self) -> None:
         if self.sizes is not None:
             self.sizes.warn_of_batch_norm()
@@ -315,6 +318,6 @@ class SeatSteps(Parts):
         """Warns the user about models, optimizers and loaders that the script has not wrapped."""
         if self.left_out is None or self.rank or not self.has_joined or self.num_workers == 1:
             return
-        known = self.exchanges, self.passes.count, self.progress
-        for text in self.left_out.find_new(*known, at_end=at_end, read_by=self.passes.read_by):
+        known, passes = (self.exchanges, self.passes.count, self.progress), self.passes
+        for text in self.left_out.find_new(*known, at_end=at_end, read_by=passes.read_by, reading=passes.in_progress):
             self._channel.send(messages.Alarm(text))

@@ -6,6 +6,7 @@ All communication with other workers and the launcher goes through a ``Seat`` (`
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 from torch import Tensor, nn, optim
@@ -13,6 +14,7 @@ from torch import Tensor, nn, optim
 from paceline.data.loader import Count, share
 from paceline.engine.advice.first_gradients import FirstGradients
 from paceline.engine.advice.late_reads import LateReads
+from paceline.engine.advice.own_shuffles import OwnShuffles
 from paceline.engine.checkpoint.script_setup import ScriptSetup
 from paceline.engine.epochs.batch_sizes import have_batch_norm
 from paceline.engine.epochs.script_loops import ScriptLoops
@@ -38,6 +40,9 @@ class Worker:
         is_one_of_many = self.job.workers > 1
         self._late_reads = LateReads(seat.tell, is_on=self.rank == 0 and is_one_of_many)
         self._first_gradients = FirstGradients(seat.computes, is_on=is_one_of_many)
+        # A restarted script gets its data's order back only after its loop has begun.
+        is_compared = is_one_of_many and self.job.data == "shared" and not seat.variable_calls.restart
+        self._shuffles = OwnShuffles(seat.orders_rows) if is_compared else None
         self.before_first_step: Callable[[], None] | None = None  # called once, before any parameter changes
         self.setup = seat.keeper.setup = ScriptSetup(
             self.job,
@@ -79,7 +84,11 @@ class Worker:
             from paceline.engine.worker.served_loaders import share_served
 
             return share_served(self.seat, loader, index, self.loops, count)
-        return share(loader, index, self.seat.part, self.loops, count)
+        shared = share(loader, index, self.seat.part, self.loops, count)
+        if self._shuffles is not None:
+            self._shuffles.add_loader(index, loader)
+            shared._paceline.before_epoch = partial(self._shuffles.before_epoch, index, loader)
+        return shared
 
     def knows(self, models: Sequence[nn.Module]) -> None:
         """Registers the wrapped models. Their ``training`` flag distinguishes a training epoch from an evaluation."""
