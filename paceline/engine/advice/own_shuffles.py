@@ -5,6 +5,7 @@ Only the same rows in another order count. Workers may well have other values, s
 
 from __future__ import annotations
 
+import marshal
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -105,7 +106,14 @@ def _keys(column: Any, until_s: float) -> np.ndarray[Any, np.dtype[np.uint64]]:
             values = rows.detach().cpu().double().numpy() if isinstance(rows, torch.Tensor) else rows
         else:
             in_time = takewhile(lambda pair: pair[0] % 1024 or time.thread_time() < until_s, enumerate(column))
-            values = np.fromiter((checksum_of_row(row) for _, row in in_time), np.float64, len(column))[:, None]
+            values = np.fromiter((_key_of(row) for _, row in in_time), np.float64, len(column))[:, None]
         bits = np.ascontiguousarray(values, dtype=np.float64).view(np.uint64)
         return np.asarray((bits ^ bits >> np.uint64(32)) @ np.arange(1, 2 * bits.shape[1], 2, dtype=np.uint64))
     return np.zeros(0, np.uint64)
+
+
+def _key_of(row: Any) -> float:
+    try:
+        return crc32(marshal.dumps(row, 2))  # fast for built-in types; later versions depend on reference counts
+    except ValueError:
+        return checksum_of_row(row)
