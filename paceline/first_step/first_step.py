@@ -184,7 +184,7 @@ class FirstStep:
 
     def _report_later(self, result: Result) -> None:
         told, epochs = result.told, self._progress.passes
-        self._progress.start_clock()  # or worker 0 would seem slower than the others
+        self._progress.end_check()
         if result.unknown in _NOT_TRAINING:
             return
         self._epochs, self._left = epochs, max(self._left - 1, 0) if result.unknown else _TRIES

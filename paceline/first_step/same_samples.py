@@ -67,6 +67,7 @@ class SameSampleGradient:
                 answer, why = copy.answer(time.monotonic() + _LIMIT_S), copy.reason()
         except OSError as error:
             answer, why = b"", f"no copy could be started: {error.strerror}"
+        self._seat.progress.end_check()
         seen = read_seen(answer) if isinstance(answer, bytes) else None
         if seen is None:
             self._tries -= 1

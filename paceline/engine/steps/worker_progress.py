@@ -70,6 +70,7 @@ class Progress:
         self.computed_there_s = 0.0
         self.computed_s = 0.0  # seconds that this worker has computed since it began, without waiting
         self._times_slower = context.job.slowed.get(context.rank, 1.0)
+        self._follows_check = False  # True from a gradient check until the next step has ended
         self._longest_s = 0.0  # longest computing time between two steps
 
     @property
@@ -198,13 +199,19 @@ class Progress:
         row, now = self.row, time.monotonic()
         waited = round_.waiting_s if round_ is not None else 0.0
         # Do not count the wait in the first step, when other workers' scripts may still be starting up.
-        row.waiting_s += waited * (self.own_steps > 1)
+        row.waiting_s += waited * (self.own_steps > 1 and not self._follows_check)
+        self._follows_check = False
         row.exchanging_s += now - self._step_done_s - waited
         self._step_done_s = row.time_s = now
         self._waited_s = self._board.waited_s
 
     def waited_since(self, begun: float) -> None:
         self.row.waiting_s += time.monotonic() - begun
+        self.start_clock()
+
+    def end_check(self) -> None:
+        """Leaves a gradient check out of the next step's times, and also the wait for other workers' checks."""
+        self._follows_check = True
         self.start_clock()
 
     def start_clock(self) -> None:
