@@ -34,7 +34,17 @@ from paceline.errors import ConfigError, warning
 from paceline.first_step.cut_off import NOT_ISOLATED, cut_off, give_up_for
 from paceline.first_step.forks import CRASHED, ScriptFork, fork, forked, give_up
 from paceline.first_step.gradients import Finding, Seen, carries, exceeds_rounding, judge, size_of
-from paceline.first_step.halves import FIRST, OTHERS, SECOND, SWAPPED, WHOLE, BatchPart, MakeBatch, batches
+from paceline.first_step.halves import (
+    FIRST,
+    OTHERS,
+    SECOND,
+    SWAPPED,
+    WHOLE,
+    BatchPart,
+    MakeBatch,
+    batches,
+    has_unequal_lengths,
+)
 from paceline.first_step.inherited import reopen_files
 from paceline.first_step.script_copy import (
     BATCH_NORM,
@@ -53,6 +63,7 @@ from paceline.paces import Sync
 
 _LIMIT_S = 20.0  # time limit in seconds for all attempts of the check together
 _QUICK_S = 3.0  # a comparison that has taken less is repeated with another batch
+_BY_LENGTH = ("mixes", "weights")  # the findings that samples of unequal length can cause
 _TRIES = 3  # number of loops over a loader in which the check is tried; the first ones may not be for training
 _NOT_TRAINING = (EVALUATES, NO_BACKWARD)
 EPOCHS = (2, 5, 20)  # epochs after which gradients are always compared; about 0.2 s each for a small model
@@ -229,7 +240,7 @@ class FirstStep:
         """
         if self._copy is None:
             try:
-                result = self._compare()
+                result = self._compare(make)
             except _CopyStarted as copy:
                 self._copy = copy
                 later = None if copy.later is None else partial(make, copy.later)
@@ -243,7 +254,7 @@ class FirstStep:
                 os._exit(0)
         return self._copy.part
 
-    def _compare(self) -> Result:
+    def _compare(self, make: MakeBatch) -> Result:
         """Forks copies that compute the gradients of a batch and of its halves, and compares these gradients. In each
         copy, raises _CopyStarted instead of returning.
         """
@@ -284,9 +295,13 @@ class FirstStep:
                 found = _confirmed(found, judge(*usual))
             if found.kind == "equal" and carries(*seen[1:]):
                 found = Finding("carries")
+            if found.kind == "equal" and not self.has_compared and has_unequal_lengths(make, options):
+                found = _with_other_padding(options) or found
             if found.kind == "mixes" and has_norm:
                 still = _run_all(options, still=True)
                 is_norm = still is not None and judge(*still).kind != "mixes"
+            if found.kind == "mixes" and not is_norm and has_unequal_lengths(make, options):
+                found = replace(found, kind="pads")
             told = words_for(found, is_batch_norm=is_norm, splits=job.split_batches, per_step=job.batches_per_step)
             return Result(told, size=size)
         return Result(unknown=why)
@@ -339,6 +354,18 @@ def _without_noise(found: Finding, seen: tuple[Seen, Seen, Seen], options: Batch
         if again is not None and again.gradients == seen[0].gradients:
             return found
     return allowing
+
+
+def _with_other_padding(options: BatchPart) -> Finding | None:
+    """Compares again with a half of short samples and a half of long ones; returns None if that shows no difference.
+    Halves that are sorted by label often have the same padded length.
+    """
+    options = replace(options, is_by_length=True)
+    seen = _run_all(options)
+    if seen is None or 0 in (seen[1].samples, seen[2].samples) or (found := judge(*seen)).kind not in _BY_LENGTH:
+        return None
+    found = _without_noise(found, seen, options)
+    return found if found.kind in _BY_LENGTH else None
 
 
 def _confirmed(weights: Finding, usual: Finding) -> Finding:

@@ -30,6 +30,7 @@ class Seen(msgspec.Struct):
 
     gradients: RandomSums = {}  # the gradients right after the backward pass
     stepped: RandomSums = {}  # the gradients at ``optimizer.step()``, after any changes by the script
+    clipped: RandomSums = {}  # the gradients at ``clip_grad_norm_``
     written: RandomSums = {}  # parameters and buffers that the script's loop has changed before the step
     samples: float = 0.0
     counts: dict[str, float] = {}  # possible divisors of the loss, as Python expressions -> their values
@@ -47,6 +48,7 @@ class Finding:
     whole batch's size as a constant), "weights" (a mean with other weights), "mixes" (no weighted sum fits), "changes"
     (equal until the script changed the gradients), "writes" (the script's loop sets parameters or buffers from the
     batch), "carries" (equal, but the next gradient depends on this batch) or "unknown" (gradients are not finite).
+    "pads" is "mixes" with batches of unequal length.
 
     ``away``: relative difference from the mean over samples. ``shares``: the fitted weights of the two halves.
     ``names``: for "weights", Python expressions over the batch that yield these weights; otherwise names of parameters
@@ -99,6 +101,10 @@ def judge(whole: Seen, first: Seen, second: Seen, swapped: Seen | None = None) -
         w, a, b = (_vector(seen.stepped, names) for seen in (whole, first, second))
         changed = _norm(w - share * a - (1 - share) * b) / (max(map(_norm, (w, a, b))) or 1.0)
         return Finding("changes", changed) if changed > limit and noise <= least else Finding("equal", away)
+    used = ([seen.stepped, seen.clipped or seen.stepped] for seen in (whole, first, second))
+    of_whole, of_first, of_second = (np.concatenate([_vector(sums, names) for sums in both]) for both in used)
+    if _norm(of_whole - share * of_first - (1 - share) * of_second) < least * _norm(of_whole):
+        return Finding("equal")  # the script averages by dividing the gradients
     (p, q), *_ = np.linalg.lstsq(np.stack([a, b], 1), w, rcond=1e-9)
     shares = float(p), float(q)
     if _norm(w - p * a - q * b) / size <= max(least, 0.01 * away):

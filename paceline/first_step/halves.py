@@ -7,7 +7,8 @@ example, a loss that ignores padding, even if the script's first batches have no
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from math import prod
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -21,6 +22,7 @@ from paceline.data.loader import twin_of
 from paceline.data.pieces import take
 
 WHOLE, SWAPPED, FIRST, SECOND, OTHERS = "whole", "swapped", "first half", "second half", "others"
+_ARRAY = (Tensor, np.ndarray)
 _POOL = 64  # least number of samples to read, from which two dissimilar halves are chosen
 _EPOCHS = 40  # most passes over the data, for a script that needs many batches per step
 _IN_THIS_PROCESS = {"num_workers": 0, "persistent_workers": False, "pin_memory": False, "timeout": 0}
@@ -33,6 +35,7 @@ class BatchPart:
     ``is_sorted``: True to make the halves as different as possible, False to keep the loader's order. ``is_double``:
     True to repeat each sample of a half, for scripts that need a fixed batch size. ``is_reseeded``: True to give the
     script other random numbers than the other copies get. ``is_uniform``: True to fill each half with one sample.
+    ``is_by_length``: True to put short samples into one half and long ones into the other.
     """
 
     samples: str = WHOLE
@@ -40,10 +43,13 @@ class BatchPart:
     is_double: bool = False
     is_reseeded: bool = False
     is_uniform: bool = False
+    is_by_length: bool = False
 
     def rows(self, ranks: Sequence[list[float]], size: int) -> list[int]:
         """Returns the indices of the selected samples, for batch size ``size``. ``ranks``: each sample's sort key."""
         ranked = sorted(range(len(ranks)), key=ranks.__getitem__) if self.is_sorted else list(range(size))
+        if self.is_by_length:
+            ranked = sorted(range(len(ranks)), key=lambda row: ranks[row][-1])
         half, times = max(1, size // 2), 1 + self.is_double
         first, second, others = ranked[:half], ranked[-half:], ranked[half:-half][:half]
         if self.is_uniform:
@@ -132,7 +138,9 @@ class _Pools:
 
 
 def _rank(sample: Any) -> list[float]:
-    """Returns a sample's sort key, made of its labels, masks and lengths. The sample's last field matters most."""
+    """Returns a sample's sort key, made of its labels, masks and lengths. The sample's last field matters most.
+    The key ends with the sample's total length.
+    """
     rank: list[float] = []
     for value in reversed(list(values_in(sample))):
         if isinstance(value, Tensor | np.ndarray):
@@ -143,7 +151,21 @@ def _rank(sample: Any) -> list[float]:
             rank += [float(values)] if values.numel() == 1 else []  # a scalar, such as a target or a reward
         elif isinstance(value, int | float | str | bytes):
             rank.append(float(value if isinstance(value, int | float) else len(value)))
-    return rank
+    return [*rank, _length(sample)]
+
+
+def _length(data: Any) -> int:
+    """Returns the number of values and characters in a sample or a batch."""
+    return sum(
+        len(value) if isinstance(value, str | bytes) else prod(value.shape) if isinstance(value, _ARRAY) else 1
+        for value in values_in(data)
+    )
+
+
+def has_unequal_lengths(make: MakeBatch, part: BatchPart) -> bool:
+    """True if a batch of short samples is smaller than one of long samples, as when each batch is padded on its own."""
+    short, long = (make(replace(part, samples=samples, is_by_length=True)) for samples in (FIRST, SECOND))
+    return _length(short) != _length(long)
 
 
 def counts_in(batch: Any) -> dict[str, float]:

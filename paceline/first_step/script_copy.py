@@ -54,6 +54,7 @@ class CopiedWorker(Worker):
         return False
 
     def norm(self, exchange: Any, chosen: bytes, order: float) -> float:
+        self.record.record_clipped(exchange.parameters)
         return 0.0  # ``clip_grad_norm_`` then changes nothing
 
     def meet(self, summand: Summand) -> Numbers:
@@ -166,6 +167,11 @@ class CopyRecorder:
         self._has_backward = True
         with _disable_current_modes():
             self._seen.is_divided |= isinstance(loss, Tensor) and _is_divided_by(loss, self._seen.samples)
+
+    @_disable_current_modes()
+    def record_clipped(self, parameters: Iterable[Tensor]) -> None:
+        if not self._is_later:
+            self._seen.clipped |= {self._name(one): sums_of(one.grad) for one in parameters if one.grad is not None}
 
     @_disable_current_modes()
     def record_gradients(self, index: int) -> None:

@@ -45,7 +45,7 @@ def _of_batches(found: Finding, told: Told, count: int, *, is_batch_norm: bool) 
         case "changes":
             why = "between loss.backward() and optimizer.step() the script changes the gradient of each batch alone"
             return Told(what, why, _CLIP.replace("all workers", "the step's batches"))
-        case "writes" | "divisor":
+        case "writes" | "divisor" | "pads":
             return told
         case "carries":
             what = "the result depends on the number of workers: gradients depend on a worker's earlier batches"
@@ -79,6 +79,9 @@ def _of_workers(found: Finding, *, is_batch_norm: bool, splits: bool) -> Told:
             halves = " to ".join(f"{100 * share / sum(found.shares):.0f}" for share in found.shares)
             why = f"the loss is a mean, but not over samples: two halves of a batch count as {halves} in it"
             return Told(what, why, f"run.wrap(loader, count=lambda batch: {first})" if first else _PER_SAMPLE)
+        case "pads":
+            why = "the model reads the padding, whose length differs between batches, or it compares samples"
+            return Told(what, why, "mask the padding, as pack_padded_sequence does; or pad all batches to one length")
         case "changes":
             why = "between loss.backward() and optimizer.step() the script changes the gradient by what each worker has"
             return Told(what, why, _CLIP)

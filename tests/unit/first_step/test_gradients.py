@@ -42,6 +42,23 @@ def test_sum_divided_by_the_batch_size_is_no_plain_sum() -> None:
     assert judge(seen(A + B, is_divided=True), seen(A), seen(B)).kind == "divisor"
 
 
+@pytest.mark.parametrize(
+    ("factors", "kind"), [((1 / 8, 1 / 4), "equal"), ((1 / 8, 1 / 8), "sum"), ((0, 0), "sum")], ids=str
+)
+def test_sum_is_a_mean_if_the_script_divides_the_gradients_by_its_samples(
+    factors: tuple[float, float], kind: str
+) -> None:
+    whole = seen(A + B, 8, stepped=seen((A + B) * factors[0]).gradients)
+    first, second = (seen(half, stepped=seen(half * factors[1]).gradients) for half in (A, B))
+    assert judge(whole, first, second).kind == kind
+
+
+def test_sum_that_is_clipped_before_it_is_divided_stays_a_sum() -> None:
+    sums = ((A + B, 8), (A, 4), (B, 4))
+    found = judge(*(seen(one, n, stepped=seen(one / n).gradients, clipped=seen(one).gradients) for one, n in sums))
+    assert found.kind == "sum"
+
+
 def test_names_what_the_loss_is_a_mean_over() -> None:
     first, second = (
         {"batch.numel()": 4, "int((batch != 0).sum())": 8},
