@@ -37,3 +37,27 @@ def test_epochs_after_end_print_nothing(runner: Runner) -> None:
     printed = [line for line in ended.log(0).splitlines() if not line.startswith("paceline:")]
     assert printed == ["epoch 0", "epoch 1", "first evaluation", "second evaluation"]
     assert "remaining epochs is left out" in ended.err
+
+
+FOLDS = """
+import torch
+from torch.utils.data import DataLoader
+
+import paceline
+
+run = paceline.init()
+for fold in range(2):
+    weight = torch.nn.Parameter(torch.ones(()))
+    optimizer, loader = run.wrap(torch.optim.SGD([weight], lr=0.1), DataLoader(torch.arange(8.0), 2))
+    for epoch in range(2):
+        for batch in loader:
+            optimizer.zero_grad()
+            (weight * batch).mean().backward()
+            optimizer.step()
+"""
+
+
+def test_training_loop_after_end_is_no_evaluation(runner: Runner) -> None:
+    ended = runner.run(FOLDS, "--workers", "2", "--epochs", "1")
+    assert ended.code == 0, ended.err
+    assert "warning" not in ended.err

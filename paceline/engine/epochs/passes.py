@@ -367,7 +367,7 @@ class Passes(Batches):
                 progress.weights.unread(progress.samples_before[loader])  # no gradient was computed from these samples
             is_own = latest.trains and self._own.number(loader) is not None
             board.evaluated[loader] = APART if is_own else 1
-            if not latest.was_a_look:
+            if not latest.was_a_look and progress.last_idle_step_batch <= latest.begun:
                 progress.evaluated_from = latest.begun
             self._context.ring()
             return False

@@ -283,6 +283,7 @@ class Ending:
             sys.stderr.write(_GOES_ON)
             sys.stderr.flush()
         self._idle_steps += 1
+        self._progress.last_idle_step_batch = self._progress.batches
         if self._idle_steps > _IDLE_STEPS and time.monotonic() - self._ended_s > _IDLE_S:
             raise SystemExit(0)
 

@@ -48,6 +48,7 @@ class Progress:
         self._passes_before: dict[int, int] = {}
         self.batches = 0  # number of batches that the script has got
         self.evaluated_from = -1  # batch count at the start of the last finished evaluation; -1 if there was none
+        self.last_idle_step_batch = -1  # batch count at the last ``optimizer.step()`` after the end of training
         self.summed_at = -1  # batch count at the last call of ``run.sum`` or ``run.mean``; -1 before the first
         self.partial_passes: list[PartialPass] = []  # since the last optimizer step
         self.samples_before: dict[int, int] = {}  # loader index -> total samples read when its last iteration began
