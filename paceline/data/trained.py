@@ -7,9 +7,9 @@ the epoch. Each time, a ``TrainedBatches`` records the progress so far.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
 from typing import TypeVar
 
+import msgspec
 import numpy as np
 
 from paceline.data.assign import cut, owners
@@ -18,8 +18,7 @@ from paceline.data.balance import Cuts, move_all_bounds
 T = TypeVar("T")
 
 
-@dataclass(frozen=True)
-class TrainedBatches:
+class TrainedBatches(msgspec.Struct, frozen=True):
     """Records the progress of an epoch before it was resharded: worker ``w`` trained on its first ``done[w]`` batches.
 
     With ``--assign lease``, all batches below index ``first`` were trained on, except those in ``before``.

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import json
+import os
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+import torch
+from torch import nn
 
+import paceline
+from tests.support.paths import ROOT
 from tests.support.processes.runner import Runner
 
 RELEASED = Path(__file__).with_name("released")
@@ -22,3 +30,57 @@ def test_a_run_of_the_released_version_continues(run: str, weights: float, runne
     assert ended.code == 0, ended.err
     log = (runner.folder / run / "logs" / "worker-0.log").read_text()
     assert [float(line) for line in log.splitlines()][-1] == pytest.approx(weights, rel=1e-12)
+
+
+@pytest.mark.parametrize(
+    ("run", "workers", "expected"),  # what 0.2.0 prints after the same resume
+    [
+        ("lost_worker", 2, 90.75565216672388),
+        ("embedding", 2, 94.10057571208833),
+        pytest.param("split_batches", 2, 106.26659513865361, marks=pytest.mark.slow),
+        pytest.param("batches_per_step", 2, 82.2307063506433, marks=pytest.mark.slow),
+        pytest.param("lease", 1, 106.26659513865361, marks=pytest.mark.slow),
+    ],
+)
+def test_run_of_version_0_2_resumes_to_same_result(run: str, workers: int, expected: float, runner: Runner) -> None:
+    shutil.copytree(RELEASED / "0.2", runner.folder, dirs_exist_ok=True)
+    ended = runner.paceline("resume", "--json", "--steps", "999", "--workers", str(workers), run)
+    assert ended.code == 0, ended.err
+    log = (runner.folder / run / "logs" / "worker-0.log").read_text()
+    assert float(log.splitlines()[-1]) == pytest.approx(expected, rel=1e-12)
+
+
+def test_model_exported_by_version_0_2_gives_same_output() -> None:
+    model = nn.ModuleDict({"top": nn.Linear(3, 1).double(), "table": paceline.Embedding(3, dtype=torch.float64)})
+    paceline.open_model(model, RELEASED / "0.2" / "exported.safetensors")
+    inputs = torch.randn(120, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(7))
+    outputs = model["top"](inputs + model["table"](torch.arange(120) % 17 * 10**12))
+    assert outputs.abs().sum().item() == pytest.approx(78.41341090782899, rel=1e-12)
+
+
+# A user's script: paceline itself never unpickles.
+LOAD_WHOLE = """
+import json, sys
+
+import torch
+
+saved = torch.load(sys.argv[1], weights_only=False)
+model, table = saved["model"], saved["table"]
+outputs = model(model[0].rows(["c", "a"])).flatten().tolist()
+inputs = saved["scaling"](table)[2].tolist()
+print(json.dumps([*outputs, *inputs, saved["optimizer"].param_groups[0]["lr"], saved["pace"].local_steps]))
+"""
+
+
+def test_objects_pickled_by_version_0_2_load() -> None:
+    command = [sys.executable, "-c", LOAD_WHOLE, str(RELEASED / "0.2" / "whole.pt")]
+    loaded = subprocess.run(command, capture_output=True, text=True, cwd=ROOT)
+    assert loaded.returncode == 0, loaded.stderr
+    assert json.loads(loaded.stdout.splitlines()[-1]) == pytest.approx([0.3770645, 0.6959752, 1.3363062, 1, 0, 0.5, 4])
+
+
+def test_entry_point_of_exported_kubernetes_jobs_runs() -> None:
+    module = ".".join(("paceline", "hosts", "starters", "pod"))
+    command = [sys.executable, "-m", module, "sh", "-c", "exit 7"]
+    started = subprocess.run(command, capture_output=True, cwd=ROOT, env=os.environ | {"PET_MASTER_ADDR": "localhost"})
+    assert started.returncode == 7, started.stderr

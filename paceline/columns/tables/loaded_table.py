@@ -33,6 +33,8 @@ class Table:
     NA may be Namibia. Numbers stay text if a digit would be lost, as in 007. Texts true and false become 1 and 0.
     """
 
+    _unclear: Sequence[str] = ()  # columns for which ``decimal`` may not hold; a table that 0.2.0 pickled has none
+
     def __init__(
         self,
         frame: Any,  # a data frame of pandas
@@ -45,7 +47,7 @@ class Table:
     ) -> None:
         self._frame, self._source, self._decimal, self._first_line = frame, source, decimal, first_line
         self._unread: dict[str, str] = frame.attrs.get("unread", {})  # skipped column's name -> its unsupported type
-        self._unclear: list[str] = frame.attrs.get("unclear", [])  # columns for which ``decimal`` may not hold
+        self._unclear = frame.attrs.get("unclear", [])
         self._kept, self._dayfirst = set(typed), dayfirst
         self._columns: dict[str, NDArray[Any]] = {}
         self.names: list[str] = [str(name) for name in frame] + list(self._unread)
@@ -60,7 +62,9 @@ class Table:
         return self._columns[found]
 
     def __getattr__(self, name: str) -> NDArray[Any]:
-        if name.startswith("_") or self._find(name) is None:
+        if name.startswith("_"):  # pickle and copy ask for ``__setstate__`` while the table has no attributes yet
+            raise AttributeError(name)
+        if self._find(name) is None:
             raise AttributeError(f"the table has no column {name!r}; it has {', '.join(self.names[:30])}")
         return self[name]
 

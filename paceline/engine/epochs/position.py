@@ -56,7 +56,7 @@ def tell(
         dealt = board.shares.dealt(loader, now) or Dealt(0, 0, everybody, {})
         sharers = dealt.sharers_of(dealt.newest)
         before = replace(part, before=dealt.before(dealt.newest)).trained_in(loader, now)
-        before = tuple(replace(one, size=one.size or size, is_shared_alike=False) for one in before)
+        before = tuple(msgspec.structs.replace(one, size=one.size or size, is_shared_alike=False) for one in before)
         # ``done``: how many batches of its latest shard of the epoch each worker has trained on.
         done = tuple(0 if loader in leases else _done(context, loader, now, dealt, w) for w in sharers)
         if dealt.newest == dealt.first:
@@ -173,15 +173,17 @@ def trained_before(state: Mapping[str, Any], job: Job) -> tuple[tuple[TrainedBat
         last = TrainedBatches(
             epoch, workers, state["assign"], state["seed"], deal=len(trained), size=known.get("size", 0)
         )
-        last = replace(last, is_uncut=_is_uncut(known))
+        last = msgspec.structs.replace(last, is_uncut=_is_uncut(known))
         if ledger is None:
             cuts = msgspec.convert(known.get("cuts", ()), Cuts)
-            last = replace(last, done=done_before(known), is_shared_alike=dealt_alike(state, known, job), cuts=cuts)
+            last = msgspec.structs.replace(
+                last, done=done_before(known), is_shared_alike=dealt_alike(state, known, job), cuts=cuts
+            )
             trained += (last,)
         elif ledger[0] == epoch:
             alike = job.assign == "lease"
-            trained += (replace(last, first=ledger[1], before=tuple(ledger[2]), is_shared_alike=alike),)
+            trained += (msgspec.structs.replace(last, first=ledger[1], before=tuple(ledger[2]), is_shared_alike=alike),)
         if _is_old(known):
-            trained = tuple(replace(one, is_uncut=True, has_old_order=True) for one in trained)
+            trained = tuple(msgspec.structs.replace(one, is_uncut=True, has_old_order=True) for one in trained)
         found.append(trained)
     return tuple(found)

@@ -23,7 +23,7 @@ from paceline.protocol.messages import MAX_NUMBER
 
 T = TypeVar("T")
 
-VERSION = 4  # version of the protocol between hosts
+VERSION = 5  # version of the protocol between hosts
 
 
 class LinkBroken(Exception):

@@ -1,0 +1,67 @@
+"""The keys of stored records never change: with a default, a renamed field would load an old file with a wrong value.
+
+To rename a field, keep its key with ``msgspec.field(name=...)``. Records that are stored as lists keep their order.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from paceline.cli.auto import SavedChoice
+from paceline.data.trained import TrainedBatches
+from paceline.embeddings.export_file import ExportContents, ExportedTable, LookupOptions
+from paceline.embeddings.row_records import RecordLayout, StateColumn, TableHead
+from paceline.embeddings.row_table import TableState
+from paceline.embeddings.table_spec import TableSpec
+from paceline.engine.checkpoint.checkpoints import _CheckpointFile, _Manifest
+from paceline.engine.checkpoint.hyper_parameters import InitialValues
+from paceline.engine.checkpoint.safetensors import _Entry
+from paceline.engine.checkpoint.saved_rows import SavedRows
+from paceline.engine.checkpoint.script_setup import SetupRecord
+from paceline.engine.variables.saved_variables import SavedVariables
+from paceline.events import Epoch, Metric, Notice, Process, RunInfo, Summary, Wrapped
+from paceline.hosts.starters.hand_orders import Machine, Order
+from paceline.protocol.data_changes import DataSummary
+from paceline.run_lock import _Owner
+
+KEYS: dict[Any, str] = {
+    TrainedBatches: "epoch workers assign seed done first before deal size is_shared_alike cuts is_uncut has_old_order",
+    SetupRecord: "rank workers source optimizers loaders lenient epoch_shape",
+    InitialValues: "kind constructed assigned schedulers is_loaded is_finished",
+    DataSummary: "samples sampler columns",
+    SavedVariables: "loop batches is_loop_over changes positions generators source kept log_sizes training_began_s "
+    "kept_state",
+    SavedRows: "tables servers size_bytes",
+    _Manifest: "format step time files",
+    _CheckpointFile: "size_bytes sha256",
+    _Entry: "dtype shape data_offsets",
+    TableSpec: "width dtype seed scale admit expire_steps expire_s distinct_ids",
+    TableState: "head applied dropped_at restored_at records_file index_file entries redo",
+    StateColumn: "name width start",
+    RecordLayout: "width dtype state optimizer",
+    TableHead: "spec layout rows steps time_s scalars",
+    ExportContents: "format salt tables",
+    ExportedTable: "spec options steps time_s",
+    LookupOptions: "padding_idx mode include_last_offset",
+    _Owner: "pid host began_s",
+    Order: "name key job argv hash_seed machines ranks fewest has_standby addresses me folder files",
+    Machine: "name host cores script args directory",
+    SavedChoice: "asked options why measured",
+    RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code",
+    Process: "role rank pid host",
+    Summary: "run status pace workers servers steps samples seconds samples_per_s loss waiting bytes_sent epochs "
+    "reason exit_code staleness dropped values cpu_s cpu_s_per_1000 energy_j energy_j_per_1000 energy_from slow_worker",
+    Wrapped: "time_s parameters size_bytes optimizer groups reason",
+    Epoch: "time_s epoch steps samples_done",
+    Metric: "step epoch time_s loss samples computing_s waiting_s exchanging_s bytes_sent staleness dropped values "
+    "gradients",
+    Notice: "time_s kind text role rank ends_run",
+}
+
+
+@pytest.mark.parametrize("record", KEYS, ids=lambda record: record.__name__)
+def test_stored_keys_are_unchanged(record: Any) -> None:
+    assert [field.encode_name for field in msgspec.structs.fields(record)] == KEYS[record].split()
