@@ -132,13 +132,13 @@ bench: $(READY) ## measure on this machine, beside DDP, torch.distributed.rpc an
 	@$(BIN)/python -m benchmarks.one_host $(ARGS)
 
 clean: ## remove .venv, caches and builds; runs/ stays
-	rm -rf .venv dist build site .cache paceline/*/libcompiled.so .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf .venv dist build site .cache paceline/*/*/libcompiled.so .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Debian's python3 comes without ensurepip, and `venv` fails without it: the package python3-venv brings it.
 CAN_MAKE_VENV = $(PYTHON) -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
 
-$(TRAINS): pyproject.toml constraints.txt hatch_build.py $(wildcard paceline/*.h paceline/*/*.[ch])
+$(TRAINS): pyproject.toml constraints.txt hatch_build.py $(wildcard paceline/*.h paceline/*/*/*.[ch])
 	@if ! $(CAN_MAKE_VENV) && [ "$(PYTHON)" = python3 ] && [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
 	  echo "installing Debian's python3-venv"; \
 	  $(APT_INSTALL) python3 python3-venv >/dev/null || true; \

@@ -1,7 +1,7 @@
 """Compiles what is written in C, a library a folder, when paceline is installed or packed, if there is a C compiler.
 
 On x86-64 it is not needed: without it steps take longer, those with sparse rows or a codec a few times, and
-``paceline doctor`` says so. On other processors several processes cannot train without it (memory/ordered.py).
+``paceline doctor`` says so. On other processors several processes cannot train without it (core/memory/atomics.py).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-FOLDERS = ("params", "codecs", "memory", "embeddings")
+FOLDERS = ("core/params", "core/memory", "hosts/codecs", "extensions/embeddings")
 FLAGS = ("-O3", "-ffp-contract=off", "-fno-math-errno", "-fPIC", "-shared", "-Wall")
 
 

@@ -28,9 +28,9 @@ from statistics import median
 from typing import Any, NamedTuple, Self
 
 from benchmarks import five_trainings
-from benchmarks.five_trainings import FOLDER, STAMP, TRAININGS
+from benchmarks.five_trainings import DIRECTORY, STAMP, TRAININGS
 from benchmarks.one_host import QUIET, cores_apart, names, positive, ratios, worked_s
-from paceline.engine.process.activity import activity, descendants
+from paceline.system.process_stats import activity, descendants
 
 CORES = 2
 WAYS = {
@@ -81,15 +81,15 @@ class Regret(NamedTuple):
 class Training:
     """A command that trains, with all of its processes. Leaving the context ends them."""
 
-    def __init__(self, command: str, folder: Path) -> None:
-        self._log, self._stamps = folder / "log", folder / "stamps"
+    def __init__(self, command: str, directory: Path) -> None:
+        self._log, self._stamps = directory / "log", directory / "stamps"
         self._stamps.mkdir(parents=True)
         found = re.search(r"--workers (\d+)", command)
         self._workers = int(found[1]) if found else 1
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                ["env", f"{FOLDER}={self._stamps}", *shlex.split(command)],
-                cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0,
+                ["env", f"{DIRECTORY}={self._stamps}", *shlex.split(command)],
+                cwd=directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0,
             )  # fmt: skip
 
     def __enter__(self) -> Self:
@@ -188,9 +188,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def choose(job: str) -> tuple[str | None, str]:
     """Returns the command that ``paceline plan`` recommends, without the script, and the reason."""
-    with tempfile.TemporaryDirectory(prefix="chosen-plan-") as folder:
+    with tempfile.TemporaryDirectory(prefix="chosen-plan-") as directory:
         command = ["paceline", "plan", "--json", five_trainings.__file__, job]
-        planned = subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, check=False)
+        planned = subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, check=False)
     if planned.returncode:
         raise SystemExit("error: paceline plan has failed")
     answer = json.loads(planned.stdout.splitlines()[-1])
@@ -202,9 +202,9 @@ def measure(
 ) -> dict[str, list[float]]:
     """Returns the samples a second of each way that works, one a round."""
     trainings = dict[str, Training]()
-    with tempfile.TemporaryDirectory(prefix="chosen-plan-") as folder, ExitStack() as stack:
+    with tempfile.TemporaryDirectory(prefix="chosen-plan-") as directory, ExitStack() as stack:
         for way, command in commands.items():
-            training = stack.enter_context(Training(command + _script(job), Path(folder, way)))
+            training = stack.enter_context(Training(command + _script(job), Path(directory, way)))
             try:
                 training.warm_up(TRAININGS[job].batch)
                 trainings[way] = training

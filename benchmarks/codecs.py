@@ -43,13 +43,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"error: {why}", file=sys.stderr)
         return 2
     results: dict[str, list[tuple[float, float, float]]] = {codec: [] for codec in options.codecs}
-    with two_hosts() as hosts, tempfile.TemporaryDirectory(prefix="codecs-") as folder:
-        new_job_key(Path(folder) / "job.key")
+    with two_hosts() as hosts, tempfile.TemporaryDirectory(prefix="codecs-") as directory:
+        new_job_key(Path(directory) / "job.key")
         for host in hosts:
             host.slow(options.rate)
         for seed in range(options.seeds):
             for codec in options.codecs:
-                run = _train(hosts, folder, codec, options.pace, options.samples, seed)
+                run = _train(hosts, directory, codec, options.pace, options.samples, seed)
                 results[codec].append(run)
                 print(f"seed {seed}, {codec}: loss {run[0]:.3f}, {run[1]:.1f} s, {run[2]:.1f} MB sent", flush=True)
     print(f"\ntext, 2 hosts, 1 worker each, {options.rate}, pace {options.pace}, {options.samples} samples")
@@ -63,14 +63,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _train(
-    hosts: tuple[Host, Host], folder: str, codec: str, pace: str, samples: int, seed: int
+    hosts: tuple[Host, Host], directory: str, codec: str, pace: str, samples: int, seed: int
 ) -> tuple[float, float, float]:
     """The loss, how many seconds it took, and MB sent."""
     port, started = next(_ports), []
     for rank, host in enumerate(hosts):
         place = {"RANK": rank, "WORLD_SIZE": 2, "LOCAL_WORLD_SIZE": 1, "MASTER_ADDR": hosts[0].address}
-        asked = {"CODEC": codec, "PACE": pace, "SEED": seed, "RUN_DIR": f"{folder}/runs", "JSON": 1}
-        told = place | {"MASTER_PORT": port, "OMP_NUM_THREADS": 1, FILE_VARIABLE: f"{folder}/job.key"}
+        asked = {"CODEC": codec, "PACE": pace, "SEED": seed, "RUN_DIR": f"{directory}/runs", "JSON": 1}
+        told = place | {"MASTER_PORT": port, "OMP_NUM_THREADS": 1, FILE_VARIABLE: f"{directory}/job.key"}
         told |= {f"PACELINE_{name}": value for name, value in asked.items()}
         command = [*host.inside, sys.executable, f"{ROOT}/examples/text.py", "--samples", str(samples)]
         environment = os.environ | {name: str(value) for name, value in told.items()}

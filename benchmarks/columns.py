@@ -91,9 +91,9 @@ class TableTeam(Team):
         paceline = [sys.executable, "-m", "paceline"]
         if rank:
             party, script = PARTIES[rank - 1], f"{ROOT}/benchmarks/tables.py"
-            address, folder = f"{_LOOPBACK}:{self._port + rank - 1}", f"{path}.{party}"
+            address, directory = f"{_LOOPBACK}:{self._port + rank - 1}", f"{path}.{party}"
             key = str(self._keys[party])
-            return [*paceline, "join", address, "--key", key, "--run-dir", folder, script, job, party]
+            return [*paceline, "join", address, "--key", key, "--run-dir", directory, script, job, party]
         options = ["--workers", str(way.workers), "--threads", "1", "--json", "--run-dir", f"{path}.runs", *way.options]
         if way.joins:
             parties = ",".join(f"{party}={key}" for party, key in self._keys.items())
@@ -137,14 +137,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _install(folder: Path) -> None:
+def _install(directory: Path) -> None:
     """Makes the environment if it is not there."""
-    if (folder / "ready").exists():
+    if (directory / "ready").exists():
         return
-    print(f"installing {' and '.join(_PACKAGES)} in {folder}", file=sys.stderr)
-    subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
-    subprocess.run([folder / "bin/pip", "install", "-q", *_PACKAGES], check=True)
-    (folder / "ready").touch()
+    print(f"installing {' and '.join(_PACKAGES)} in {directory}", file=sys.stderr)
+    subprocess.run([sys.executable, "-m", "venv", "--clear", directory], check=True)
+    subprocess.run([directory / "bin/pip", "install", "-q", *_PACKAGES], check=True)
+    (directory / "ready").touch()
 
 
 def _measure(size: str, ways: list[str], rounds: int, seconds: float, cores: list[int], nvflare: Path) -> None:

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import numpy as np
 
-from paceline.data.assign import cut, owners
+from paceline.core.data.assign import cut, owners
 
 WIDTH, LINE = 440, 20  # pixels: the picture, the height of a line
-FOLDER = Path(__file__).parents[1] / "docs" / "images"
+DIRECTORY = Path(__file__).parents[1] / "docs" / "images"
 
 STYLE = """
 svg { --back: #f6f8fa; --text: #1f2328; --dim: #59636e; --line: #818b98; --box: #ffffff; --inner: #ddf4ff }
@@ -224,9 +224,9 @@ DIAGRAMS: dict[str, Callable[[], Diagram]] = {
 
 def main() -> None:
     for name, draw in DIAGRAMS.items():
-        path = FOLDER / f"{name}.svg"
+        path = DIRECTORY / f"{name}.svg"
         path.write_text("\n".join(draw().svg()) + "\n", encoding="utf-8")
-        print(path.relative_to(FOLDER.parents[1]))
+        print(path.relative_to(DIRECTORY.parents[1]))
 
 
 if __name__ == "__main__":

@@ -29,8 +29,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from paceline.memory import segment
-from paceline.memory.board import Board
+from paceline.core.memory.run_state import RunState
+from paceline.system import segment
 
 WAYS = {
     "sync": ["--pace", "sync"],
@@ -81,24 +81,24 @@ for images, labels in loader:
 class Run:
     """A job of so many workers that trains until it is killed, in a folder of its own."""
 
-    def __init__(self, options: Sequence[str], workers: int, folder: Path) -> None:
-        (folder / "steps").mkdir()
-        (folder / "train.py").write_text(_SCRIPT)
-        self.workers, self._steps = workers, folder / "steps"
+    def __init__(self, options: Sequence[str], workers: int, directory: Path) -> None:
+        (directory / "steps").mkdir()
+        (directory / "train.py").write_text(_SCRIPT)
+        self.workers, self._steps = workers, directory / "steps"
         environment = os.environ | {"PYTHONPATH": str(Path(__file__).resolve().parent.parent)}
         command = [sys.executable, "-m", "paceline", "run", "--json", "--workers", str(workers), *options]
         self._process = subprocess.Popen(
             [*command, "--restarts", "1000000", "train.py"],
-            cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE,
+            cwd=directory, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE,
         )  # fmt: skip
-        self._until(lambda: any((folder / "runs").glob("*/run.json")), "a run directory")
-        self.directory = next((folder / "runs").iterdir())
+        self._until(lambda: any((directory / "runs").glob("*/run.json")), "a run directory")
+        self.directory = next((directory / "runs").iterdir())
         self._until(lambda: all(self.pid("worker", w) and self.steps_of(w) for w in range(workers)), "a first step")
         self.launcher = self.pid("front", 0)
         self._events = (self.directory / "events.jsonl").open("rb")
         links = Path(f"/proc/{self.launcher}/fd").iterdir()
         descriptor = os.open(next(path for path in links if "paceline-the board" in os.readlink(path)), os.O_RDWR)
-        self.board = Board(segment.attach(descriptor))
+        self.run_state = RunState(segment.attach(descriptor))
         os.close(descriptor)
 
     def pid(self, role: str, rank: int) -> int:
@@ -106,7 +106,7 @@ class Run:
         processes = json.loads((self.directory / "run.json").read_text())["processes"]
         return next((p["pid"] for p in reversed(processes) if (p["role"], p["rank"]) == (role, rank)), 0)
 
-    def zygote(self) -> int:
+    def forkserver(self) -> int:
         children = Path(f"/proc/{self.launcher}/task/{self.launcher}/children").read_text()
         return int(children.split()[0])
 
@@ -122,8 +122,8 @@ class Run:
     def fault(self, kind: str, rank: int, ahead: int) -> dict[str, float]:
         """Do this to a worker or a server; seconds until it was seen, the others trained again, a new one did."""
         role, number = ("server" if kind == "server" else "worker"), _SIGNALS[kind]
-        pid, deaths = self.pid(role, rank), self.board.deaths[rank] if role == "worker" else 0
-        told: Callable[[], bool] = lambda: self.board.deaths[rank] > deaths  # noqa: E731
+        pid, deaths = self.pid(role, rank), self.run_state.deaths[rank] if role == "worker" else 0
+        told: Callable[[], bool] = lambda: self.run_state.deaths[rank] > deaths  # noqa: E731
         if role != "worker":
             self._events.seek(0, os.SEEK_END)
             told = lambda: f"(pid {pid})".encode() in self._events.read()  # noqa: E731
@@ -173,8 +173,8 @@ def times(way: str, kinds: Sequence[str], count: int, workers: int) -> dict[str,
     """Seconds, by fault and by what happened then."""
     luck = random.Random(way)
     found: dict[str, dict[str, list[float]]] = {kind: {} for kind in kinds if kind != "server" or "servers" in way}
-    with tempfile.TemporaryDirectory(prefix="faults-") as folder:
-        run = Run(WAYS[way], workers, Path(folder))
+    with tempfile.TemporaryDirectory(prefix="faults-") as directory:
+        run = Run(WAYS[way], workers, Path(directory))
         try:
             for number in range(count):
                 for kind, columns in found.items():
@@ -191,13 +191,13 @@ def memory(way: str, seconds: float, every_s: float, workers: int) -> list[dict[
     """What launcher, zygote and the worker that is spared have, looked at before every fault."""
     looks: list[dict[str, Any]] = []
     kinds = ["kill", "stop"] + (["server"] if "servers" in way else [])
-    with tempfile.TemporaryDirectory(prefix="faults-") as folder:
-        run = Run(WAYS[way], workers, Path(folder))
+    with tempfile.TemporaryDirectory(prefix="faults-") as directory:
+        run = Run(WAYS[way], workers, Path(directory))
         try:
             spared = workers - 1
             pids = {
                 "launcher": run.launcher,
-                "zygote": run.zygote(),
+                "zygote": run.forkserver(),
                 f"worker {spared}": run.pid("worker", spared),
             }
             begun_s = time.monotonic()

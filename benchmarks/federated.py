@@ -84,12 +84,12 @@ train(*run.wrap(*job({BATCH} // run.num_workers)))
 """
 
 
-def plain_client(folder: Path) -> Any:
+def plain_client(directory: Path) -> Any:
     """Returns a client app that trains in its own process."""
     from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
     from flwr.clientapp import ClientApp
 
-    app, parts = ClientApp(), load(folder / "job.py")
+    app, parts = ClientApp(), load(directory / "job.py")
 
     @app.train()  # type: ignore[untyped-decorator]
     def train(message: Message, context: Context) -> Message:
@@ -115,18 +115,18 @@ def main(argv: Sequence[str] | None = None) -> int:
     torch.set_num_threads(cores)
     logging.disable()  # Flower tells of each round
     with tempfile.TemporaryDirectory(prefix="federated-") as name:
-        folder = Path(name, "app")
+        directory = Path(name, "app")
         Path(name, "train.py").write_text(_SCRIPT)
-        line = ["export", "flower", "--clients=1", f"--workers={cores}", f"--output={folder}", f"{name}/train.py"]
+        line = ["export", "flower", "--clients=1", f"--workers={cores}", f"--output={directory}", f"{name}/train.py"]
         with contextlib.redirect_stdout(io.StringIO()):
             answer(line)
-        (folder / "job.py").write_text(_JOB)
-        settings = tomllib.loads((folder / "pyproject.toml").read_text())["tool"]["flwr"]["app"]["config"]
-        clients = {"plain loop": plain_client(folder), "paceline": load(folder / "client_app.py").app}
+        (directory / "job.py").write_text(_JOB)
+        settings = tomllib.loads((directory / "pyproject.toml").read_text())["tool"]["flwr"]["app"]["config"]
+        clients = {"plain loop": plain_client(directory), "paceline": load(directory / "client_app.py").app}
         print(f"{'samples':>8}", *(f"{told:>24}" for told in clients), "   plain / paceline")
         for samples in args.samples.split(","):
             os.environ["SAMPLES"] = samples
-            took_s = _take_turns(folder, clients, settings, args.rounds)
+            took_s = _take_turns(directory, clients, settings, args.rounds)
             shown = [f"{median(times):.1f} ({min(times):.1f} to {max(times):.1f})" for times in took_s.values()]
             ratios = sorted(plain / ours for plain, ours in zip(*took_s.values(), strict=True))
             ratio = f"{median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
@@ -134,12 +134,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _take_turns(folder: Path, clients: dict[str, Any], settings: dict[str, Any], rounds: int) -> dict[str, list[float]]:
+def _take_turns(
+    directory: Path, clients: dict[str, Any], settings: dict[str, Any], rounds: int
+) -> dict[str, list[float]]:
     """Returns the seconds of each round, by client."""
     from flwr.app import ArrayRecord
     from flwr.serverapp.strategy import FedAvg
 
-    first = ArrayRecord(load(folder / "job.py").job(BATCH)[0].state_dict())
+    first = ArrayRecord(load(directory / "job.py").job(BATCH)[0].state_dict())
     strategy = FedAvg(fraction_evaluate=0.0, min_train_nodes=1, min_available_nodes=1)
     took_s: dict[str, list[float]] = {name: [] for name in clients}
     for _ in range(rounds):

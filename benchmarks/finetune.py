@@ -74,15 +74,15 @@ def main(argv: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _train(pair: Pair, way: str, script: list[str], folder: Path) -> Trained:
+def _train(pair: Pair, way: str, script: list[str], directory: Path) -> Trained:
     setting = {"PACELINE_PACE": way} if way.startswith("local") else {"PACELINE_CODEC": way} if way in CODECS else {}
-    script = [*script, "--save", str(folder / "adapter")]
-    started = pair.train(script, 1 if way == _ONE else 2, 1, PACELINE_RUN_DIR=str(folder), **setting)
+    script = [*script, "--save", str(directory / "adapter")]
+    started = pair.train(script, 1 if way == _ONE else 2, 1, PACELINE_RUN_DIR=str(directory), **setting)
     out, *_ = [process.communicate()[0] for process in started]
     losses = _HELD_OUT.search(out)
     if losses is None or any(process.returncode for process in started):
         raise SystemExit(f"error: {way} has not trained:\n{out}")
-    (path,) = folder.glob("*/metrics.jsonl")
+    (path,) = directory.glob("*/metrics.jsonl")
     rows = [json.loads(line) for line in path.read_text().splitlines()]
     took_s = rows[-1]["time_s"] - rows[0]["time_s"]
     return Trained(

@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset
 import paceline
 
 STAMP = struct.Struct("dq")  # when a process ended its newest step, and on how many samples it has trained
-FOLDER = "FIVE_TRAININGS_FOLDER"  # environment variable: where each process writes its stamp; nowhere if not set
+DIRECTORY = "FIVE_TRAININGS_FOLDER"  # environment variable: where each process writes its stamp; nowhere if not set
 
 
 class Training(NamedTuple):
@@ -111,9 +111,9 @@ def main(name: str) -> None:
     optimizer = training.optimizer(model.parameters(), lr=1e-6)  # type: ignore[call-arg]
     loader = DataLoader(training.data(), training.batch, shuffle=True)
     model, optimizer, loader = run.wrap(model, optimizer, loader)
-    folder, samples, stamp = os.environ.get(FOLDER), 0, mmap.mmap(-1, STAMP.size)
-    if folder:
-        path = Path(folder, str(os.getpid()))
+    directory, samples, stamp = os.environ.get(DIRECTORY), 0, mmap.mmap(-1, STAMP.size)
+    if directory:
+        path = Path(directory, str(os.getpid()))
         path.write_bytes(bytes(STAMP.size))
         with path.open("r+b") as file:
             stamp = mmap.mmap(file.fileno(), STAMP.size)

@@ -30,7 +30,7 @@ from benchmarks.gpu_training import JOBS, WAYS
 from benchmarks.one_host import names, positive, ratios
 from benchmarks.rivals import Way
 from benchmarks.teams import ROOT, Team, TeamError, python_path
-from paceline.engine.exchange.process_groups import ProcessGroups
+from paceline.core.exchange.process_groups import ProcessGroups
 
 _PART_S = 150.0  # the longest that a command of a part may take
 _STUCK_S = 0.2  # how long a collective waits for a worker that never comes
@@ -126,10 +126,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     return 1 if failed else 0
 
 
-def _command(*arguments: str, folder: str = ROOT, **variables: str) -> str:
+def _command(*arguments: str, directory: str = ROOT, **variables: str) -> str:
     """Returns the last lines of what a command prints. Raises RuntimeError if it fails."""
     ended = subprocess.run(
-        [sys.executable, *arguments], cwd=folder, env=os.environ | {"PYTHONPATH": python_path()} | variables,
+        [sys.executable, *arguments], cwd=directory, env=os.environ | {"PYTHONPATH": python_path()} | variables,
         capture_output=True, text=True, timeout=_PART_S, check=False,
     )  # fmt: skip
     if ended.returncode:
@@ -147,11 +147,11 @@ def _tests(report: Report, place: Place) -> None:
 def _run(place: Place, groups: str, *arguments: str, pace: str = "sync") -> tuple[float, dict[str, Any]]:
     """Trains the script with a worker for each GPU, at least 2. Returns the sum of its parameters and its summary."""
     workers = max(place.workers, 2)
-    with tempfile.TemporaryDirectory(prefix="gpu-") as folder:
-        Path(folder, "train.py").write_text(_SCRIPT)
+    with tempfile.TemporaryDirectory(prefix="gpu-") as directory:
+        Path(directory, "train.py").write_text(_SCRIPT)
         options = ["--json", "--workers", str(workers), "--pace", pace, "train.py", place.device, "8", *arguments]
-        told = _command("-m", "paceline", "run", *options, folder=folder, PACELINE_GROUPS=groups)
-        return float(Path(folder, "sum").read_text()), json.loads(told.splitlines()[-1])
+        told = _command("-m", "paceline", "run", *options, directory=directory, PACELINE_GROUPS=groups)
+        return float(Path(directory, "sum").read_text()), json.loads(told.splitlines()[-1])
 
 
 def _ways(place: Place) -> list[str]:
@@ -160,10 +160,10 @@ def _ways(place: Place) -> list[str]:
 
 
 def _equal(report: Report, place: Place) -> None:
-    with tempfile.TemporaryDirectory(prefix="gpu-") as folder:
-        Path(folder, "train.py").write_text(_SCRIPT)
-        _command("train.py", place.device, str(8 * max(place.workers, 2)), folder=folder)
-        alone = float(Path(folder, "sum").read_text())
+    with tempfile.TemporaryDirectory(prefix="gpu-") as directory:
+        Path(directory, "train.py").write_text(_SCRIPT)
+        _command("train.py", place.device, str(8 * max(place.workers, 2)), directory=directory)
+        alone = float(Path(directory, "sum").read_text())
     for groups in _ways(place):
         found, summary = _run(place, groups)
         difference = abs(found / alone - 1)
@@ -180,9 +180,9 @@ def _death(report: Report, place: Place) -> None:
 
 def _groups(report: Report, place: Place) -> None:
     """Process groups as paceline uses them: time to form one, to average, and to leave a collective that hangs."""
-    with tempfile.TemporaryDirectory(prefix="gpu-") as folder:
+    with tempfile.TemporaryDirectory(prefix="gpu-") as directory:
         spawn = multiprocessing.get_context("spawn")
-        members = [spawn.Process(target=_be_member, args=(place, rank, folder)) for rank in range(place.members)]
+        members = [spawn.Process(target=_be_member, args=(place, rank, directory)) for rank in range(place.members)]
         for member in members:
             member.start()
         until_s = time.monotonic() + _PART_S
@@ -192,16 +192,16 @@ def _groups(report: Report, place: Place) -> None:
             member.join()
         if any(member.exitcode for member in members):
             raise RuntimeError(f"process groups: the members ended with {[member.exitcode for member in members]}")
-        times_s = json.loads(Path(folder, "times").read_text())
+        times_s = json.loads(Path(directory, "times").read_text())
     for what, values in times_s.items():
         told = f"median {1000 * median(values):.1f} ms, {1000 * min(values):.1f} to {1000 * max(values):.1f}"
         report.say(f"{place.backend}, {place.members} members, {what}: {told}")
 
 
-def _be_member(place: Place, rank: int, folder: str) -> None:
+def _be_member(place: Place, rank: int, directory: str) -> None:
     if place.gpus:
         torch.cuda.set_device(rank % place.gpus)
-    groups, members = ProcessGroups(place.backend, Path(folder, "group"), rank), tuple(range(place.members))
+    groups, members = ProcessGroups(place.backend, Path(directory, "group"), rank), tuple(range(place.members))
     one, many = (torch.ones(size, device=place.device) for size in (1, 10_000 if place.small else 25_000_000))
     times_s: dict[str, list[float]] = {"form": [], f"average {many.nbytes / 1e6:g} MB": [], "leave": []}
 
@@ -229,7 +229,7 @@ def _be_member(place: Place, rank: int, folder: str) -> None:
     if place.members > 1:
         times_s["leave an all-reduce that lacks worker 0"] = [_leave_hanging(groups, members, rank, many, now_s)]
     if rank == place.members - 1:
-        Path(folder, "times").write_text(json.dumps(times_s))
+        Path(directory, "times").write_text(json.dumps(times_s))
 
 
 def _leave_hanging(
@@ -253,16 +253,18 @@ def _speed(job: str, report: Report, place: Place) -> None:
     job, seconds = (f"{job}-small", 0.2) if place.small else (job, 2.0)
     os.environ |= {"GPU_WORKERS": str(place.workers), "GPU_DEVICE": place.device, "PACELINE_GROUPS": place.backend}
     rates: dict[str, list[float]] = {way: [] for way in WAYS}
-    with tempfile.TemporaryDirectory(prefix="gpu-") as folder, ExitStack() as stack:
+    with tempfile.TemporaryDirectory(prefix="gpu-") as directory, ExitStack() as stack:
         ways = [Way(name, name, kind, workers=place.workers) for name, kind in WAYS.items()]
-        teams = [stack.enter_context(_GpuTeam(way, job, Path(folder))) for way in ways]
+        teams = [stack.enter_context(_GpuTeam(way, job, Path(directory))) for way in ways]
         for team in teams:
             team.ready()
             team.warm_up(seconds)
         for _ in range(place.rounds):
             for team in teams:
                 rates[team.way.name].append(team.slice(seconds) / place.workers)
-        most = {way: max(int(path.read_text()) for path in Path(folder).glob(f"{job}-{way}.*.bytes")) for way in WAYS}
+        most = {
+            way: max(int(path.read_text()) for path in Path(directory).glob(f"{job}-{way}.*.bytes")) for way in WAYS
+        }
     report.say(f"{JOBS[job].told}; workers: {place.workers}")
     for way in WAYS:
         shares = ratios(rates[way], rates["plain"])

@@ -348,9 +348,9 @@ def _pair(hosts: Sequence[Host], giver: int, taker: int) -> Iterator[None]:
 def _take_from_one(namespace: str, host: str, there: Connection) -> None:
     """Tells at which port."""
     wire.enter(namespace)
-    with socket.create_server((host, 0)) as door:
-        there.send(door.getsockname()[1])
-        sock, _ = door.accept()
+    with socket.create_server((host, 0)) as endpoint:
+        there.send(endpoint.getsockname()[1])
+        sock, _ = endpoint.accept()
         with sock:
             _drain(sock)
 
@@ -358,11 +358,11 @@ def _take_from_one(namespace: str, host: str, there: Connection) -> None:
 @contextmanager
 def _other_end(hosts: Sequence[Host], work: Callable[..., None]) -> Iterator[socket.socket]:
     """A socket to a process on the second host that does ``work`` until the socket is closed."""
-    with socket.create_server((hosts[0].address, 0)) as door:
-        arguments = (hosts[1].namespace, hosts[0].address, door.getsockname()[1])
+    with socket.create_server((hosts[0].address, 0)) as endpoint:
+        arguments = (hosts[1].namespace, hosts[0].address, endpoint.getsockname()[1])
         process = multiprocessing.get_context("spawn").Process(target=work, args=arguments)
         process.start()
-        sock, _ = door.accept()
+        sock, _ = endpoint.accept()
     with sock:
         yield sock
         sock.shutdown(socket.SHUT_RDWR)

@@ -182,8 +182,8 @@ def draw(run: Recorded) -> str:
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as folder:
-        recorded = Recorded(Path(folder))
+    with tempfile.TemporaryDirectory() as directory:
+        recorded = Recorded(Path(directory))
     path = Path(__file__).parents[1] / "docs" / "killed.svg"
     path.write_text(draw(recorded) + "\n")
     print(*recorded.lines, f"{path}: {path.stat().st_size / 1000:.0f} kB", sep="\n")

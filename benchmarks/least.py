@@ -145,9 +145,9 @@ def _fill(sock: socket.socket, tensor: Tensor) -> None:
 def _connect(rank: int, hosts: int, path: str) -> dict[int, socket.socket]:
     """To each other host's worker; files beside ``path`` tell where it listens."""
     address, peers = os.environ["LEAST_ADDRESS"], {}
-    with socket.create_server((address, 0)) as door:
+    with socket.create_server((address, 0)) as endpoint:
         written = Path(f"{path}.least{rank}.new")
-        written.write_text(f"{address} {door.getsockname()[1]}")
+        written.write_text(f"{address} {endpoint.getsockname()[1]}")
         written.rename(f"{path}.least{rank}")
         for other in range(rank):
             place, until_s = Path(f"{path}.least{other}"), time.monotonic() + _START_S
@@ -157,7 +157,7 @@ def _connect(rank: int, hosts: int, path: str) -> dict[int, socket.socket]:
             peers[other] = socket.create_connection((there, int(port)))
             peers[other].sendall(bytes([rank]))
         while len(peers) < hosts - 1:
-            sock, _ = door.accept()
+            sock, _ = endpoint.accept()
             peers[sock.recv(1)[0]] = sock
     for sock in peers.values():
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader
 
 from benchmarks.jobs import Batch, Job, Steps, find_job, halves, make_step, on_row_servers
 from benchmarks.slices import die_with_the_benchmark, listen
-from paceline.layouts.spread import MICRO_BATCHES
+from paceline.extensions.layouts.pipelined_model import MICRO_BATCHES
 
 _GLOO_S = 120.0
 _EPOCH_BATCHES = 100_000  # so many that hardly a slice has the end of an epoch
@@ -267,7 +267,7 @@ def _launch_paceline(way: Way, job: Job, path: str) -> None:
 def _train_paceline(rank: int, way: str, job: str, path: str) -> None:
     """What each of paceline's workers runs."""
     import paceline
-    from paceline.memory import segment
+    from paceline.system import segment
 
     if find_way(way).bare:
         _save_nothing()
@@ -287,7 +287,7 @@ def _from_loader(run: Any, job: Job) -> Iterator[Batch]:
 
 
 def _save_nothing() -> None:
-    from paceline.params.shard import Shard
+    from paceline.core.params.shard import Shard
 
     step = Shard.update_shard
 

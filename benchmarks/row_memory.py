@@ -14,12 +14,12 @@ import psutil
 _LOOK_S, _END_S = 0.05, 30.0
 
 
-def processes_in(folder: Path) -> list[psutil.Process]:
-    """Returns the processes whose TMPDIR is ``folder``. Row servers are not among a launcher's children."""
+def processes_in(directory: Path) -> list[psutil.Process]:
+    """Returns the processes whose TMPDIR is ``directory``. Row servers are not among a launcher's children."""
     found = []
     for process in psutil.process_iter():
         with suppress(psutil.Error):
-            if process.pid != os.getpid() and process.environ().get("TMPDIR") == str(folder):
+            if process.pid != os.getpid() and process.environ().get("TMPDIR") == str(directory):
                 found.append(process)
     return found
 
@@ -30,15 +30,15 @@ class ServerMemory:
     The limit covers pages of files, and all that the servers allocate. It does not cover the import of torch in the
     keeper. Raises OSError if the cgroup cannot be made."""
 
-    def __init__(self, folder: Path, limit_bytes: int) -> None:
+    def __init__(self, directory: Path, limit_bytes: int) -> None:
         lines = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
         own = next((path for _, kinds, path in lines if "memory" in kinds.split(",")), None)
         if own is None:
             raise OSError("the memory controller of cgroup version 1 is not mounted")
-        self._group = Path(f"/sys/fs/cgroup/memory{own}", f"paceline-rows-{os.getpid()}-{folder.name}")
+        self._group = Path(f"/sys/fs/cgroup/memory{own}", f"paceline-rows-{os.getpid()}-{directory.name}")
         self._group.mkdir()
         (self._group / "memory.limit_in_bytes").write_text(str(limit_bytes))
-        self._folder, self._ended, self._thread = folder, threading.Event(), threading.Thread(target=self._move)
+        self._directory, self._ended, self._thread = directory, threading.Event(), threading.Thread(target=self._move)
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -67,7 +67,7 @@ class ServerMemory:
     def _move(self) -> None:
         while not self._ended.wait(_LOOK_S):
             if not self._read("cgroup.procs"):  # servers that the keeper forks later inherit its cgroup
-                for process in processes_in(self._folder):
+                for process in processes_in(self._directory):
                     with suppress(psutil.Error, ProcessLookupError):
                         if process.name() == "paceline:keeper":
                             (self._group / "cgroup.procs").write_text(str(process.pid))

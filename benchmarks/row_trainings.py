@@ -25,9 +25,9 @@ import paceline
 from benchmarks import servers
 from benchmarks.rivals import Way
 from benchmarks.slices import die_with_the_benchmark, listen
-from paceline.embeddings.row_files import piece_rows
-from paceline.embeddings.row_store import RowGradient, RowOptimizer, RowStore
-from paceline.embeddings.table_spec import Array
+from paceline.extensions.embeddings.row_files import piece_rows
+from paceline.extensions.embeddings.row_store import RowGradient, RowOptimizer, RowStore
+from paceline.extensions.embeddings.table_spec import Array
 
 SAMPLES, IDS = 512, 26  # samples of a batch, ids of a sample
 _RATE, _EPOCH_BATCHES = 0.05, 100_000

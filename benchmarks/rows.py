@@ -35,7 +35,7 @@ from benchmarks.one_host import QUIET, cores_apart, names, positive, ratios, wor
 from benchmarks.row_memory import ServerMemory, processes_in
 from benchmarks.row_trainings import IDS, SIZED, WAYS, ClickData
 from benchmarks.teams import Team, TeamError
-from paceline.memory.disk_tensors import folder_on_disk
+from paceline.core.memory.disk_tensors import directory_on_disk
 
 _VARIANTS = ("async", "late", "saving")  # of "sync"; a group of their own would take minutes to fill
 _SPARSE_COPIES = 4  # of values and state, roughly: each worker makes its own before they share one
@@ -55,13 +55,13 @@ class Measured:
 
 
 class RowTeam(Team):
-    """Has a TMPDIR of its own, ``folder``."""
+    """Has a TMPDIR of its own, ``directory``."""
 
-    def __init__(self, way: str, data: ClickData, folder: Path) -> None:
-        self._data, self._folder = data, folder
+    def __init__(self, way: str, data: ClickData, directory: Path) -> None:
+        self._data, self._directory = data, directory
         self._members: list[psutil.Process] = []
-        with patch.dict(os.environ, TMPDIR=str(folder)):
-            super().__init__(WAYS[way], "rows", folder)
+        with patch.dict(os.environ, TMPDIR=str(directory)):
+            super().__init__(WAYS[way], "rows", directory)
 
     def _command(self, job: str, rank: int) -> list[str]:
         words = self.way.name, *astuple(self._data), rank, self._path
@@ -72,7 +72,7 @@ class RowTeam(Team):
             super().ready()
 
     def cpu_s(self) -> float:
-        self._members, total_s = self._members or processes_in(self._folder), 0.0
+        self._members, total_s = self._members or processes_in(self._directory), 0.0
         for member in self._members:
             with suppress(psutil.NoSuchProcess):
                 total_s += sum(member.cpu_times()[:2])
@@ -145,7 +145,7 @@ def _has_row_server(way: str) -> bool:
 def _measure(group: int, ways: list[str], data: ClickData, options: Any, cores: list[int]) -> dict[str, Measured]:
     """Raises TeamError, and OSError if a cgroup cannot be made."""
     found, teams, limits = {way: Measured(group) for way in ways}, [], {}
-    with tempfile.TemporaryDirectory(prefix="rows-", dir=folder_on_disk()) as directory, ExitStack() as stack:
+    with tempfile.TemporaryDirectory(prefix="rows-", dir=directory_on_disk()) as directory, ExitStack() as stack:
         for way in ways:
             (folder := Path(directory, way)).mkdir()
             if options.server_memory and _has_row_server(way):

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 
-from paceline.engine.checkpoint.save_times import SHORTEST_S
+from paceline.core.checkpoint.checkpoint_schedule import SHORTEST_S
 
 _SCRIPT = """
 import sys

@@ -33,21 +33,21 @@ _LONGEST_S = 300
 
 
 class Pair:
-    """Two hosts, each with a core of its own, whose processes share ``folder``."""
+    """Two hosts, each with a core of its own, whose processes share ``directory``."""
 
-    def __init__(self, hosts: tuple[Host, Host], folder: Path) -> None:
-        self._hosts, self._folder = hosts, folder
+    def __init__(self, hosts: tuple[Host, Host], directory: Path) -> None:
+        self._hosts, self._directory = hosts, directory
         self._cores = sorted(os.sched_getaffinity(0))[:2]
-        new_job_key(folder / "job.key")
+        new_job_key(directory / "job.key")
 
     def start(self, host: int, *command: str, **variables: str) -> subprocess.Popen[str]:
-        own = {FILE_VARIABLE: str(self._folder / "job.key"), "PYTHONPATH": str(Path(__file__).parent.parent)}
+        own = {FILE_VARIABLE: str(self._directory / "job.key"), "PYTHONPATH": str(Path(__file__).parent.parent)}
         on = ["taskset", "--cpu-list", str(self._cores[host]), sys.executable, "-m", "paceline"]
         if command[0].endswith(".py"):
             on = on[:-2]
         return subprocess.Popen(
             [*self._hosts[host].inside, *on, *command],
-            cwd=self._folder, env=os.environ | own | variables, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
+            cwd=self._directory, env=os.environ | own | variables, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
             text=True,
         )  # fmt: skip
 
@@ -78,7 +78,7 @@ class Pair:
 
     def rate(self, job: str, steps: int, hosts: int, workers: int) -> float:
         """Trains so many steps on one host or on both, with ``workers`` on each, and returns samples a second."""
-        runs = Path(tempfile.mkdtemp(dir=self._folder))
+        runs = Path(tempfile.mkdtemp(dir=self._directory))
         started = self.train(_script(job), hosts, workers, PACELINE_RUN_DIR=str(runs))
         give_up_s = time.monotonic() + _LONGEST_S
         while sum(path.read_bytes().count(b"\n") for path in runs.glob("*/metrics.jsonl")) < steps:

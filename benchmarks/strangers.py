@@ -45,7 +45,7 @@ from tests.support.hosts.namespaces import Host, missing, some_hosts
 
 _PORT, _WAIT_S, _STAY_S = 29500, 5.0, 5.0
 _LISTENS = "0A"  # as /proc/net/tcp has it
-Door = tuple[str, int]
+Endpoint = tuple[str, int]
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -68,11 +68,11 @@ def main(argv: Sequence[str] | None = None) -> int:
             team.ready()
             team.warm_up(options.seconds)
             listening = _listening(hosts[0])
-            doors = [door for found in listening.values() for door in found]
-            print(f"{options.job}, two hosts, TLS, 1 Gbit/s; {len(doors)} ports are bothered")
+            endpoints = [endpoint for found in listening.values() for endpoint in found]
+            print(f"{options.job}, two hosts, TLS, 1 Gbit/s; {len(endpoints)} ports are bothered")
             for name, bother, count in (("slow", _slow, options.slow), ("wrong", _wrong, options.wrong)):
                 before = _memory_mb(listening)
-                strangers = partial(_strangers, outside, bother, doors, count)
+                strangers = partial(_strangers, outside, bother, endpoints, count)
                 came_s, stay_s = _taken_s(strangers(), listening)
                 ratios = [
                     _share(lambda: team.slice(options.seconds), strangers(), first=number % 2 == 0)
@@ -88,10 +88,12 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 @contextmanager
-def _strangers(outside: Host, bother: Callable[..., None], doors: list[Door], count: int) -> Iterator[None]:
+def _strangers(outside: Host, bother: Callable[..., None], endpoints: list[Endpoint], count: int) -> Iterator[None]:
     """From when they are all there."""
     ready = multiprocessing.Event()
-    process = multiprocessing.get_context("fork").Process(target=bother, args=(outside.namespace, doors, count, ready))
+    process = multiprocessing.get_context("fork").Process(
+        target=bother, args=(outside.namespace, endpoints, count, ready)
+    )
     process.start()
     ready.wait(60)
     yield
@@ -107,7 +109,7 @@ def _share(measure: Callable[[], float], strangers: AbstractContextManager[None]
     return bothered / (quiet or measure())
 
 
-def _taken_s(strangers: AbstractContextManager[None], listening: dict[int, list[Door]]) -> tuple[float, float]:
+def _taken_s(strangers: AbstractContextManager[None], listening: dict[int, list[Endpoint]]) -> tuple[float, float]:
     """Of a processor, by those who listen: until all strangers are there, and in a second after that."""
     before_s = _cpu_s(listening)
     time.sleep(_STAY_S)
@@ -120,7 +122,7 @@ def _taken_s(strangers: AbstractContextManager[None], listening: dict[int, list[
         return came_s, (_cpu_s(listening) - before_s) / _STAY_S - usual
 
 
-def _slow(namespace: str, doors: list[Door], count: int, ready: Event) -> None:
+def _slow(namespace: str, endpoints: list[Endpoint], count: int, ready: Event) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     wire.enter(namespace)
     resource.setrlimit(
@@ -129,14 +131,14 @@ def _slow(namespace: str, doors: list[Door], count: int, ready: Event) -> None:
     kept = []
     for number in range(count):
         with suppress(OSError):
-            sock = socket.create_connection(doors[number % len(doors)], _WAIT_S)
+            sock = socket.create_connection(endpoints[number % len(endpoints)], _WAIT_S)
             kept.append(sock)
             sock.send(b"\x16")
     ready.set()
     signal.pause()
 
 
-def _wrong(namespace: str, doors: list[Door], count: int, ready: Event) -> None:
+def _wrong(namespace: str, endpoints: list[Endpoint], count: int, ready: Event) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     wire.enter(namespace)
     plain = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -145,7 +147,7 @@ def _wrong(namespace: str, doors: list[Door], count: int, ready: Event) -> None:
     ready.set()
     number = 0
     while True:
-        with suppress(OSError), socket.create_connection(doors[number // 4 % len(doors)], _WAIT_S) as sock:
+        with suppress(OSError), socket.create_connection(endpoints[number // 4 % len(endpoints)], _WAIT_S) as sock:
             match number % 4:
                 case 0:
                     sock.sendall(bytes(range(256)) * 10)
@@ -162,9 +164,9 @@ def _wrong(namespace: str, doors: list[Door], count: int, ready: Event) -> None:
         time.sleep(1 / count)
 
 
-def _listening(host: Host) -> dict[int, list[Door]]:
+def _listening(host: Host) -> dict[int, list[Endpoint]]:
     """By process of the coordinator that waits for workers, or has one: where it listens."""
-    found: dict[int, list[Door]] = {}
+    found: dict[int, list[Endpoint]] = {}
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):
             if not re.match(rb"paceline:d\d", path.read_bytes()):
@@ -184,12 +186,12 @@ def _listening(host: Host) -> dict[int, list[Door]]:
     return found
 
 
-def _cpu_s(processes: dict[int, list[Door]]) -> float:
+def _cpu_s(processes: dict[int, list[Endpoint]]) -> float:
     """Of a processor, that these have used so far."""
     return sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in processes)
 
 
-def _memory_mb(processes: dict[int, list[Door]]) -> float:
+def _memory_mb(processes: dict[int, list[Endpoint]]) -> float:
     """The most that these have had at a time, summed."""
     texts = [Path(f"/proc/{pid}/status").read_text() for pid in processes]
     return sum(int(text.partition("VmHWM:")[2].split()[0]) for text in texts) / 1000

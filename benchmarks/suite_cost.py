@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from statistics import median
 
-from paceline.memory.system_calls import libc
+from paceline.system.system_calls import libc
 
 _IMPORTS = 5  # before the tests, and again after them
 _PR_SET_CHILD_SUBREAPER = 36
@@ -36,10 +36,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     code, tests_s = _run(["make", "--no-print-directory", "-C", str(Path(__file__).resolve().parents[1]), target])
     wall_s = time.monotonic() - begun_s
     imports_s += [_run(import_torch)[1] for _ in range(_IMPORTS)]
-    unit_s, least_s, most_s = median(imports_s), min(imports_s), max(imports_s)
-    print(f"import torch: {unit_s:.2f} s of CPU ({least_s:.2f} to {most_s:.2f})")
+    unit_s, least_s, max_s = median(imports_s), min(imports_s), max(imports_s)
+    print(f"import torch: {unit_s:.2f} s of CPU ({least_s:.2f} to {max_s:.2f})")
     print(f"make {target}: {tests_s:.0f} s of CPU in {wall_s:.0f} s")
-    print(f"ratio: {tests_s / unit_s:.0f} ({tests_s / most_s:.0f} to {tests_s / least_s:.0f})")
+    print(f"ratio: {tests_s / unit_s:.0f} ({tests_s / max_s:.0f} to {tests_s / least_s:.0f})")
     return code
 
 

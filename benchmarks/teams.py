@@ -17,7 +17,7 @@ from typing import IO, Any, Self
 import psutil
 
 from benchmarks.rivals import Way
-from paceline.engine.process import allocator
+from paceline.system import allocator
 
 _START_S, _END_S = 180.0, 15.0
 _LOOK_S = 0.02  # between two looks at the memory

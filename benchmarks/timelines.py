@@ -18,7 +18,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from benchmarks.diagrams import FOLDER, Diagram
+from benchmarks.diagrams import DIRECTORY, Diagram
 
 PACES = {
     "sync": "each step waits for all workers",
@@ -54,8 +54,8 @@ def train(rank: int) -> None:
 
 def measured(pace: str) -> list[Spans]:
     """Returns the spans of each worker, in seconds since the first batch of the epoch."""
-    with tempfile.TemporaryDirectory() as folder:
-        summary = paceline.launch(train, workers=len(BATCH_S), pace=pace, run_dir=folder)
+    with tempfile.TemporaryDirectory() as directory:
+        summary = paceline.launch(train, workers=len(BATCH_S), pace=pace, run_dir=directory)
         workers = [json.loads((Path(summary.run) / f"{rank}.json").read_text()) for rank in range(len(BATCH_S))]
     first_s = min(spans[0][0] for spans in workers)
     return [[(begun_s - first_s, ended_s - first_s) for begun_s, ended_s in spans] for spans in workers]
@@ -85,6 +85,6 @@ def draw(runs: dict[str, list[Spans]]) -> Diagram:
 
 
 if __name__ == "__main__":
-    path = FOLDER / "paces.svg"
+    path = DIRECTORY / "paces.svg"
     path.write_text("\n".join(draw({pace: measured(pace) for pace in PACES}).svg()) + "\n", encoding="utf-8")
     print(path)

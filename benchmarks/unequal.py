@@ -65,27 +65,27 @@ def timed(steps: Iterator[None], times: float, pause_s: float) -> float:
     return (len(ends) - 1 - half) / (ends[-1] - ends[half])
 
 
-def train_ddp(rank: int, folder: Path, times: float, epochs: int, pause_s: float) -> None:
-    torch.distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
+def train_ddp(rank: int, directory: Path, times: float, epochs: int, pause_s: float) -> None:
+    torch.distributed.init_process_group("gloo", init_method=f"file://{directory}/store", rank=rank, world_size=2)
     model, optimizer, loader = make(2, rank)
     replica = nn.parallel.DistributedDataParallel(model)
     rate = timed(train(replica, optimizer, loader, epochs, pause_s), times if rank else 1.0, pause_s)
     if rank == 0:
-        (folder / "rate").write_text(str(rate))
+        (directory / "rate").write_text(str(rate))
     torch.distributed.destroy_process_group()
 
 
-def train_paceline(rank: int, folder: Path, epochs: int, pause_s: float) -> None:
+def train_paceline(rank: int, directory: Path, epochs: int, pause_s: float) -> None:
     model, optimizer, loader = paceline.init().wrap(*make(1, 0))
     rate = timed(train(model, optimizer, loader, epochs, pause_s), 1.0, pause_s)
     if rank == 0:
-        (folder / "rate").write_text(str(rate))
+        (directory / "rate").write_text(str(rate))
 
 
 def measure(way: str, times: float, epochs: int, pause_s: float) -> float:
     """Returns samples a second of both workers."""
     with tempfile.TemporaryDirectory(prefix="unequal-") as name:
-        folder = Path(name)
+        directory = Path(name)
         if way == "ddp":
             given = ["--times", str(times), "--epochs", str(epochs), "--pause", str(1e6 * pause_s), "--ddp", name]
             started = [subprocess.Popen([sys.executable, __file__, *given, "--rank", str(rank)]) for rank in range(2)]
@@ -94,9 +94,9 @@ def measure(way: str, times: float, epochs: int, pause_s: float) -> float:
                 raise SystemExit("error: a process of DDP has failed")
         else:
             options: dict[str, Any] = {"slow": f"1:{times}x", "balance": way == "balance", "threads": 1}
-            options |= {"run_dir": folder / "runs", "watch": lambda _: None}
-            paceline.launch(train_paceline, (folder, epochs, pause_s), **options)
-        return float((folder / "rate").read_text()) * 2 * BATCH
+            options |= {"run_dir": directory / "runs", "watch": lambda _: None}
+            paceline.launch(train_paceline, (directory, epochs, pause_s), **options)
+        return float((directory / "rate").read_text()) * 2 * BATCH
 
 
 def main(argv: Sequence[str] | None = None) -> None:

@@ -30,7 +30,7 @@ from paceline.network import tls
 from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
 from paceline.network.link import Link
-from paceline.network.link_ends import LinkSettings, PeerConnected, Received
+from paceline.network.link_events import LinkSettings, PeerConnected, Received
 from paceline.network.listener import Listener
 from paceline.protocol.hosts.link_session import Peer
 
@@ -112,17 +112,17 @@ def measured(size_mb: float, secure: bool, link: Turn, bare: Turn, rounds: int) 
 
 @contextmanager
 def rivals(
-    secure: bool, most_bytes: int, piece_bytes: int, *, host: str = "127.0.0.1", namespace: str = ""
+    secure: bool, max_bytes: int, piece_bytes: int, *, host: str = "127.0.0.1", namespace: str = ""
 ) -> Iterator[tuple[Turn, Turn]]:
     """What pushes and pulls over a link, and what does it over a bare socket; the other process answers both, at
     ``host``, which is the address of a network namespace if that is given."""
     context = multiprocessing.get_context("spawn")
     here, there = context.Pipe()
-    arguments = (there, secure, most_bytes, piece_bytes, host, namespace)
+    arguments = (there, secure, max_bytes, piece_bytes, host, namespace)
     answering = context.Process(target=_answer, args=arguments, daemon=True)
     answering.start()
     link_port, bare_port = here.recv()
-    end, events = _end(1, secure, memoryview(bytearray(most_bytes)))
+    end, events = _end(1, secure, memoryview(bytearray(max_bytes)))
     link = connect(end, (host, link_port))
     assert isinstance(events.get(), PeerConnected)
     bare = socket.create_connection((host, bare_port))
@@ -152,20 +152,20 @@ def enter(namespace: str) -> None:
             raise OSError(ctypes.get_errno(), f"network namespace {namespace} cannot be entered")
 
 
-def _answer(there: Connection, secure: bool, most_bytes: int, piece_bytes: int, host: str, namespace: str) -> None:
+def _answer(there: Connection, secure: bool, max_bytes: int, piece_bytes: int, host: str, namespace: str) -> None:
     """The other process: two threads would share a core with the main one, so it answers one rival at a time."""
     import threading
 
     if namespace:
         enter(namespace)
-    vector = memoryview(bytearray(most_bytes))
+    vector = memoryview(bytearray(max_bytes))
     end, events = _end(0, secure, vector)
     listener = Listener(end, host)
-    door = socket.create_server((host, 0))
-    there.send((listener.port, door.getsockname()[1]))
+    endpoint = socket.create_server((host, 0))
+    there.send((listener.port, endpoint.getsockname()[1]))
 
     def by_socket() -> None:
-        bare, _ = door.accept()
+        bare, _ = endpoint.accept()
         bare.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if secure:
             bare = tls.Credentials.issue(KEY).server.wrap_socket(bare, server_side=True)

@@ -11,7 +11,7 @@ from functools import wraps
 from pathlib import Path
 from typing import Any
 
-from paceline.config_conflicts import check_conflicts, why_not_spread
+from paceline.config_conflicts import check_conflicts, server_sharding_conflict
 from paceline.config_values import MAX_SERVERS, parse_adapt, parse_layout, parse_server_hosts, seconds_of
 from paceline.errors import UsageError
 from paceline.paces import MAX_WORKERS, MOST, Pace, Sync, is_number, parse_pace, require, within
@@ -94,7 +94,7 @@ class Job:
     - ``slow``: which workers to slow down on purpose: ``1:3x`` makes worker 1 three times slower
     - ``clip``: the largest norm of the averaged gradient in the modes sync and quorum, else of each worker's gradient
     - ``steps``: a given value trains on the same number of samples in every synchronization mode
-    - ``checkpoint_every``: if None, paceline chooses the times (``engine/checkpoint/save_times.py``)
+    - ``checkpoint_every``: if None, paceline chooses the times (``core/checkpoint/checkpoint_schedule.py``)
     - ``keep``: 2 by default. Checkpoints outlast a finished run only if ``keep`` or ``checkpoint_every`` is given
     """
 
@@ -164,7 +164,7 @@ class Job:
         if self.audit or self.batches_per_step:
             own["batches_per_step"], own["threads"] = self.batches_per_step or self.workers, self.threads or 1
         by_ray = self.engine == "ray" and self.servers > 1 and not self.servers_apart and self.stages == 1
-        if not self.server_hosts and not (by_ray and why_not_spread(self) is None):
+        if not self.server_hosts and not (by_ray and server_sharding_conflict(self) is None):
             own["server_hosts"] = 1
         check_conflicts(self)
 

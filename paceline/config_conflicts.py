@@ -76,11 +76,11 @@ def _check_servers(job: Job) -> None:
         there = "is 1 server" if job.servers == 1 else f"are {job.servers} servers"
         what = f"server-hosts is {text}, and there {there}: each host needs one"
         raise UsageError(what, options={"servers": hosts})
-    if (refused := why_not_spread(job)) is not None:
+    if (refused := server_sharding_conflict(job)) is not None:
         raise refused
 
 
-def why_not_spread(job: Job) -> UsageError | None:
+def server_sharding_conflict(job: Job) -> UsageError | None:
     """Returns an error that says why the parameter servers cannot be on several machines; None if they can."""
     hosts, pace = f"{job.server_hosts or 'several'} hosts", job.pace
     if job.max_servers is not None and job.max_servers > job.servers:

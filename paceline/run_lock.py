@@ -19,7 +19,7 @@ from paceline.errors import UsageError
 
 NAME = "lock"
 # With --hosts, an agent process starts each machine's workers. This subdirectory has one locked folder per agent.
-HANDS = "hands"
+AGENTS = "hands"
 ORDER = "order.json"  # with --hosts: the start arguments of a machine's agent process; deleted when the run ends
 COORDINATOR = "coordinator"  # with --hosts: file that names the machine that now coordinates the run
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock of 64-bit Linux: type, whence, start, length, pid
@@ -80,16 +80,16 @@ def is_locked(directory: Path) -> bool:
         return abs(_began_s(owner.pid) - owner.began_s) < 1
 
 
-def hand_folder(directory: Path, machine: int) -> Path:
-    return directory / HANDS / str(machine)
+def agent_directory(directory: Path, machine: int) -> Path:
+    return directory / AGENTS / str(machine)
 
 
-def hand_folders(directory: Path) -> list[Path]:
+def agent_directories(directory: Path) -> list[Path]:
     """Returns the folders of the agent processes ("hands") that start each machine's workers under ``--hosts``.
 
     There are several if machines share the run's directory, and none without ``--hosts``.
     """
-    return sorted(directory.glob(f"{HANDS}/*/"))
+    return sorted(directory.glob(f"{AGENTS}/*/"))
 
 
 def still_running(directory: Path) -> UsageError:

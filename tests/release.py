@@ -34,10 +34,10 @@ def main(names: Sequence[str]) -> int:
         return 2
     CHANGELOG.write_text(dated(CHANGELOG.read_text(encoding="utf-8")), encoding="utf-8")
     source, wheel = _build()
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         with tarfile.open(source) as packed:
-            packed.extractall(folder, filter="data")
-        unpacked = Path(folder, source.name.removesuffix(".tar.gz"))
+            packed.extractall(directory, filter="data")
+        unpacked = Path(directory, source.name.removesuffix(".tar.gz"))
         if not _trains_without_compiler(unpacked):
             return 1
         shutil.rmtree(unpacked / "paceline")
@@ -90,10 +90,10 @@ def _git(*command: str) -> list[str]:
 def _build() -> tuple[Path, Path]:
     """Returns the source package, and the wheel that is built from it, with the name that PyPI accepts."""
     shutil.rmtree(DIST, ignore_errors=True)
-    with tempfile.TemporaryDirectory() as folder:
-        subprocess.run([sys.executable, "-m", "build", "--outdir", folder, ROOT], check=True)
-        (source,) = Path(folder).glob("*.tar.gz")
-        (built,) = Path(folder).glob("*.whl")
+    with tempfile.TemporaryDirectory() as directory:
+        subprocess.run([sys.executable, "-m", "build", "--outdir", directory, ROOT], check=True)
+        (source,) = Path(directory).glob("*.tar.gz")
+        (built,) = Path(directory).glob("*.whl")
         if built.stem.endswith("-any"):
             sys.exit("error: the wheel has no compiled parts\nfix:   install a C compiler, or set CC")
         repair = [sys.executable, "-m", "auditwheel", "repair", "--wheel-dir", DIST, built]
@@ -107,12 +107,12 @@ def _build() -> tuple[Path, Path]:
 
 def _trains_without_compiler(unpacked: Path) -> bool:
     """Installs the source package with no C compiler, beside this environment's PyTorch, and trains a demo."""
-    with tempfile.TemporaryDirectory() as folder:
-        install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", folder, unpacked]
+    with tempfile.TemporaryDirectory() as directory:
+        install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", directory, unpacked]
         subprocess.run(install, check=True, env=os.environ | {"CC": "false"})
-        assert not list(Path(folder).rglob("libcompiled.so"))
+        assert not list(Path(directory).rglob("libcompiled.so"))
         demo = [sys.executable, "-m", "paceline", "demo", "linear"]
-        ended = subprocess.run(demo, cwd=folder, env=os.environ | {"PYTHONPATH": folder}).returncode
+        ended = subprocess.run(demo, cwd=directory, env=os.environ | {"PYTHONPATH": directory}).returncode
     print(f"== without a C compiler: demo {'failed' if ended else 'passed'}", flush=True)
     return not ended
 

@@ -35,17 +35,17 @@ class Environment:
 
         Python and PyTorch are below it, in the conda environment, which is made only once.
         """
-        folder = ROOT / ".cache" / "versions" / self.name
-        made_of, fresh = folder / "made-of", folder / "fresh"
+        directory = ROOT / ".cache" / "versions" / self.name
+        made_of, fresh = directory / "made-of", directory / "fresh"
         if not made_of.is_file() or made_of.read_text() != str(self):
-            shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)
             create = [
                 conda(),
                 "create",
                 "--yes",
                 "--quiet",
                 "--prefix",
-                folder,
+                directory,
                 "--override-channels",
                 "-c",
                 "conda-forge",
@@ -53,7 +53,7 @@ class Environment:
             subprocess.run([*create, *self.packages], check=True)
             made_of.write_text(str(self))
         subprocess.run(
-            [folder / "bin" / "python", "-m", "venv", "--clear", "--system-site-packages", fresh], check=True
+            [directory / "bin" / "python", "-m", "venv", "--clear", "--system-site-packages", fresh], check=True
         )
         python = fresh / "bin" / "python"
         with tempfile.NamedTemporaryFile("w", suffix=".txt") as file:

@@ -11,34 +11,34 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from paceline.cli.console import Console
-from paceline.cli.options import resolve, show_flags
-from paceline.cli.output import report
-from paceline.cli.resume import LAST, VARIABLE, announce, checkpoint_of_variable, directory_of
-from paceline.cli.run import train
-from paceline.cli.streams import outlive
+from paceline.cli.commands.resume import LAST, VARIABLE, announce, checkpoint_of_variable, directory_of
+from paceline.cli.commands.run import train
+from paceline.cli.parsing.options import resolve, show_flags
+from paceline.cli.terminal.console import Console
+from paceline.cli.terminal.output import report
+from paceline.cli.terminal.safe_stdio import outlive
 from paceline.config import Job, renamed
 from paceline.config_values import MAX_SERVERS, parse_layout
-from paceline.engine.checkpoint.checkpoints import Loaded
-from paceline.engine.launcher.run_local import run_local
-from paceline.engine.process.program import Script
+from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.core.launcher.run_local import run_local
+from paceline.core.process.entrypoint import Script
 from paceline.errors import HostError, PacelineError, UsageError
 from paceline.events import Record, Started, Summary
-from paceline.hosts.links.proxy_door import Door
-from paceline.hosts.starters.coordinator_address import hold_ports, ports_of, told, warn_insecure
-from paceline.hosts.starters.received_run import Place
-from paceline.hosts.starters.saved_runs import SavedRun
-from paceline.hosts.starters.torchrun_coordinator import (
+from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
+from paceline.network.advertised_address import own_address
+from paceline.network.job_key import job_key
+from paceline.starters.coordinator_address import hold_ports, ports_of, told, warn_insecure
+from paceline.starters.copies.received_run import Place
+from paceline.starters.copies.saved_runs import SavedRun
+from paceline.starters.torchrun.torchrun_coordinator import (
     COPIES,
     FETCHING,
     STARTED,
     CoordinatorOrder,
     TorchrunCoordinator,
 )
-from paceline.hosts.starters.torchrun_copies import Copier, OtherNodes, fetch_newest
-from paceline.memory.borrow import this_host
-from paceline.network.job_key import job_key
-from paceline.network.own_address import own_address
+from paceline.starters.torchrun.torchrun_replication import Copier, OtherNodes, fetch_newest
+from paceline.system.map_via_proc import this_host
 
 _HASHES = (
     "note: under torchrun, the order of a Python set of strings differs between processes. If the script numbers "
@@ -93,14 +93,14 @@ def _run(order: CoordinatorOrder, opened: contextlib.ExitStack) -> int:
         connect_s = 0.0
         if len(order.hosts) > 1:  # torchrun has already started on every host, so a time limit for connecting is safe
             connect_s = job.return_timeout if order.restarts else _CONNECT_S
-        door = Door(host, ports, order.job, order.starter, job.insecure, server_ports, connect_s)
+        endpoint = ProxyEndpoints(host, ports, order.job, order.starter, job.insecure, server_ports, connect_s)
 
         def seen(record: Record) -> None:
             if isinstance(record, Started):
                 with contextlib.suppress(BrokenPipeError):
                     os.write(order.report, f"{STARTED} {Path(record.directory).resolve()}\n".encode())
                 if nodes is not None:
-                    copier = Copier(nodes, Path(record.directory), consoles[0].say, is_new=resume is None)
+                    copier = Copier(nodes, Path(record.directory), consoles[0].log, is_new=resume is None)
                     opened.callback(copier.close)
             watch(record)
 
@@ -110,7 +110,7 @@ def _run(order: CoordinatorOrder, opened: contextlib.ExitStack) -> int:
             watch=seen,
             argv=[str(program.path), *program.args],
             resume=resume,
-            roles=lambda job, opened: door.roles(),
+            roles=lambda job, opened: endpoint.roles(),
             report=order.report,
             files=order.files,
         )
@@ -120,8 +120,8 @@ def _run(order: CoordinatorOrder, opened: contextlib.ExitStack) -> int:
         if resume is not None:
             announce(resume, order.files, console)
         if job.workers > 1 and os.environ.get("PYTHONHASHSEED", "random") in ("", "random"):
-            console.say(_HASHES)
-        console.say(told(host, "from MASTER_ADDR" if place is None else place.reason, held, insecure=job.insecure))
+            console.log(_HASHES)
+        console.log(told(host, "from MASTER_ADDR" if place is None else place.reason, held, insecure=job.insecure))
 
     return train(job, script, show_flags({}, os.environ), engine, before=before)
 
@@ -140,7 +140,7 @@ def _other_nodes(order: CoordinatorOrder, job: Job) -> OtherNodes:
 
 def _checkpoint(
     order: CoordinatorOrder, nodes: OtherNodes | None, place: Place, args: tuple[str, ...] | None
-) -> Loaded | None:
+) -> LoadedCheckpoint | None:
     """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run. With PACELINE_RESUME=last, the other
     nodes are asked for their newest checkpoint too, and only runs with ``args`` count, unless that is None."""
     wanted = os.environ.get(VARIABLE, "")
@@ -150,7 +150,7 @@ def _checkpoint(
             print(f"note: run {newest.name!r} is done, so {VARIABLE}={LAST} begins a new one", file=sys.stderr)
             return None
         wanted = str(newest or LAST)
-    return checkpoint_of_variable({VARIABLE: wanted}, place.script, place.folder, args)
+    return checkpoint_of_variable({VARIABLE: wanted}, place.script, place.directory, args)
 
 
 def _tell_rank_0(order: CoordinatorOrder, word: str, text: str = "") -> None:

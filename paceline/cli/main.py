@@ -12,13 +12,13 @@ from pkgutil import resolve_name
 from typing import NoReturn
 
 import paceline
-from paceline.cli.command_line import command_of, parse, split
-from paceline.cli.commands import COMMANDS
-from paceline.cli.help import print_help
-from paceline.cli.options import show_flags
-from paceline.cli.output import print_json, report, result
-from paceline.cli.streams import open_closed, outlive
-from paceline.engine.launcher.interrupts import Interrupts
+from paceline.cli.commands.help import print_help
+from paceline.cli.parsing.command_line import command_of, parse, split
+from paceline.cli.parsing.command_table import COMMANDS
+from paceline.cli.parsing.options import show_flags
+from paceline.cli.terminal.output import print_json, report, result
+from paceline.cli.terminal.safe_stdio import open_closed, outlive
+from paceline.core.launcher.interrupts import Interrupts
 from paceline.errors import Interrupted, PacelineError, UsageError
 
 _HELP = ("-h", "--help", "--help-all")
@@ -61,7 +61,7 @@ def answer(tokens: list[str]) -> int:
             return 0
         name, arguments, flags = parse(tokens)
         # Import the command's module only now, so that `paceline --help` does not wait for torch.
-        function = resolve_name(f"paceline.cli.{COMMANDS[name].function}")
+        function = resolve_name(COMMANDS[name].function)
         return int(function(arguments, flags))
     except PacelineError as error:
         failure = error

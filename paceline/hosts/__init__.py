@@ -1,1 +1,3 @@
-"""Remote workers and parameter servers. NAME.py runs on their machine; NAME_proxy.py on the coordinator's host."""
+"""Training on several hosts."""
+
+__path__.append(f"{__path__[0]}/../compat/hosts")  # module paths of earlier versions

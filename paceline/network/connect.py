@@ -9,11 +9,11 @@ from contextlib import ExitStack
 import msgspec
 
 from paceline.errors import HostError
-from paceline.network import greeting, tls
+from paceline.network import handshake, tls
 from paceline.network.job_key import FILE_VARIABLE
-from paceline.network.link import GREETING_S, Link
-from paceline.network.link_ends import LinkSettings
-from paceline.network.tcp_lane import DOWN, UP, Connection, NotWanted, prepare
+from paceline.network.link import HANDSHAKE_S, Link
+from paceline.network.link_events import LinkSettings
+from paceline.network.tcp_connection import DOWN, UP, Connection, NotWanted, prepare
 from paceline.protocol.frame import FrameError
 from paceline.protocol.hosts.link_session import SESSION_BYTES, Hello, Peer, Refused, SessionLost, Welcome
 
@@ -36,7 +36,7 @@ def connect(end: LinkSettings, address: tuple[str, int], timeout_s: float = 60.0
     link = Link(end, Peer(-1, "unknown"), session, dial)
     if not link.joined.wait(timeout_s):
         link.end(f"no connection within {timeout_s:g} s: {link.why_not}")
-        link.joined.wait(GREETING_S)
+        link.joined.wait(HANDSHAKE_S)
     if not link.was_connected:
         assert link.ended is not None
         where = f"{address[0]}:{address[1]}"
@@ -55,8 +55,8 @@ def _dial(link: Link, end: LinkSettings, address: tuple[str, int], hello: Hello)
     welcomes: list[Welcome] = []
     with ExitStack() as opened:
         for lane in (UP, DOWN):
-            sock = opened.enter_context(socket.create_connection(address, GREETING_S))
-            prepare(sock, GREETING_S, end.patience.silence_s)
+            sock = opened.enter_context(socket.create_connection(address, HANDSHAKE_S))
+            prepare(sock, HANDSHAKE_S, end.patience.silence_s)
             if end.credentials is not None:
                 sock = opened.enter_context(end.credentials.client.wrap_socket(sock, server_hostname=tls.NAME))
             welcomes.append(_greet(sock, msgspec.structs.replace(hello, lane=lane)))
@@ -71,9 +71,9 @@ def _dial(link: Link, end: LinkSettings, address: tuple[str, int], hello: Hello)
 
 
 def _greet(sock: socket.socket, hello: Hello) -> Welcome:
-    sock.sendall(greeting.encode(hello))
-    head = _receive(sock, greeting.PREAMBLE_BYTES)
-    answer = greeting.decode(head, _receive(sock, greeting.body_bytes(head)))
+    sock.sendall(handshake.encode(hello))
+    head = _receive(sock, handshake.PREAMBLE_BYTES)
+    answer = handshake.decode(head, _receive(sock, handshake.body_bytes(head)))
     if isinstance(answer, Refused):
         raise NotWanted(answer.reason)
     if not isinstance(answer, Welcome):

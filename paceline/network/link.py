@@ -26,8 +26,8 @@ from typing import Any
 
 import msgspec
 
-from paceline.network import greeting, wire
-from paceline.network.link_ends import (
+from paceline.network import handshake, wire
+from paceline.network.link_events import (
     Disconnected,
     LinkClosed,
     LinkEnded,
@@ -36,16 +36,7 @@ from paceline.network.link_ends import (
     Received,
     Reconnected,
 )
-from paceline.network.tcp_lane import (
-    AT_ONCE_BYTES,
-    DOWN,
-    UP,
-    Connection,
-    InLane,
-    NotWanted,
-    OutLane,
-    prepare,
-)
+from paceline.network.tcp_connection import AT_ONCE_BYTES, DOWN, UP, Connection, InLane, NotWanted, OutLane, prepare
 from paceline.network.tls import in_words
 from paceline.protocol.frame import FrameError
 from paceline.protocol.hosts.link_session import (
@@ -62,7 +53,7 @@ from paceline.protocol.hosts.link_session import (
 
 logger = logging.getLogger(__name__)
 
-GREETING_S = 5.0  # time limit for the handshake on a new connection, in seconds
+HANDSHAKE_S = 5.0  # time limit for the handshake on a new connection, in seconds
 _CLOSED = "this process has closed the connection"
 
 _encoder = msgspec.msgpack.Encoder()
@@ -289,7 +280,7 @@ class Link:
                     if self.ended is not None or self._leaving:
                         return self.ended or _CLOSED
                 self.settings.sink(Disconnected(self, why))
-        except (SessionLost, InvalidMessage, _PeerLeft, greeting.OtherVersion, NotWanted) as end:
+        except (SessionLost, InvalidMessage, _PeerLeft, handshake.OtherVersion, NotWanted) as end:
             return str(end)
         return self.ended or f"no connection to {self.peer} for {self.settings.patience.give_up_s:g} s"
 

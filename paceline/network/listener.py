@@ -19,16 +19,16 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from paceline.errors import HostError
-from paceline.network import greeting, tls
-from paceline.network.link import GREETING_S, Link
-from paceline.network.link_ends import LinkSettings
+from paceline.network import handshake, tls
+from paceline.network.link import HANDSHAKE_S, Link
+from paceline.network.link_events import LinkSettings
 from paceline.protocol.frame import FrameError
-from paceline.protocol.hosts.link_session import Hello, KnownSession, Refused, Welcome, admit, mistaken
+from paceline.protocol.hosts.link_session import Hello, KnownSession, Refused, Welcome, admit, validate_hello
 
 logger = logging.getLogger(__name__)
 
 MAX_HALF_OPEN = 64
-MAX_GREETING_BYTES = 64 * 1024
+MAX_HANDSHAKE_BYTES = 64 * 1024
 LOG_AGAIN_S = 10.0  # seconds before a refused connection is logged again with the same reason
 MAX_LOGGED = 16  # at most this many refused connections are logged in LOG_AGAIN_S seconds
 _BACKLOG = 256
@@ -91,7 +91,7 @@ class Listener:
         self._stopping.set()
         with suppress(OSError):  # the listener is already closed
             self._wake.send(b"!")
-        self._thread.join(GREETING_S)
+        self._thread.join(HANDSHAKE_S)
 
     def close_all(self, timeout_s: float = 5.0) -> None:
         """Stops listening, and closes all links that this listener has accepted."""
@@ -112,7 +112,7 @@ class Listener:
                         self._continue(self._half_open[key.fd])
                 now_s = self._end.clock()
                 for late in [half for half in self._half_open.values() if half.deadline_s <= now_s]:
-                    self._refuse(late, f"the peer did not finish the handshake within {GREETING_S:g} s")
+                    self._refuse(late, f"the peer did not finish the handshake within {HANDSHAKE_S:g} s")
         finally:
             for half in list(self._half_open.values()):
                 self._forget(half)
@@ -123,7 +123,7 @@ class Listener:
 
     def _next_deadline_s(self) -> float | None:
         first = next(iter(self._half_open.values()), None)
-        return None if first is None else max(min(first.deadline_s - self._end.clock(), GREETING_S), 0.0)
+        return None if first is None else max(min(first.deadline_s - self._end.clock(), HANDSHAKE_S), 0.0)
 
     def _accept(self) -> None:
         try:
@@ -141,7 +141,7 @@ class Listener:
         if self._end.credentials is not None:
             # Start TLS only when the client has sent data. This halves the time that a silent client costs this thread.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, _TLS_BEGINS_BYTES)
-        half = _HalfOpen(sock, f"{host}:{port}", self._end.clock() + GREETING_S)
+        half = _HalfOpen(sock, f"{host}:{port}", self._end.clock() + HANDSHAKE_S)
         half.handshake = self._handshake(half)
         self._half_open[sock.fileno()] = half
         self._selector.register(sock, selectors.EVENT_READ)
@@ -152,14 +152,14 @@ class Listener:
     def _continue(self, half: _HalfOpen) -> None:
         try:
             wanted = next(half.handshake)
-            if _received_bytes(half.sock) > MAX_GREETING_BYTES:
-                limit = f"{MAX_GREETING_BYTES // 1024} KiB"
+            if _received_bytes(half.sock) > MAX_HANDSHAKE_BYTES:
+                limit = f"{MAX_HANDSHAKE_BYTES // 1024} KiB"
                 raise FrameError(f"the peer sent more than {limit} before the handshake was finished")
         except StopIteration as done:
             self._forget(half)
             self._welcome(half, done.value)
-        except (OSError, EOFError, FrameError, greeting.OtherVersion) as error:
-            self._refuse(half, tls.in_words(error), answer=isinstance(error, greeting.OtherVersion))
+        except (OSError, EOFError, FrameError, handshake.OtherVersion) as error:
+            self._refuse(half, tls.in_words(error), answer=isinstance(error, handshake.OtherVersion))
         else:
             self._selector.modify(half.sock, wanted)
 
@@ -178,8 +178,8 @@ class Listener:
                     yield selectors.EVENT_READ
                 except ssl.SSLWantWriteError:
                     yield selectors.EVENT_WRITE
-        head = yield from _receive(sock, greeting.PREAMBLE_BYTES)
-        hello = greeting.decode(head, (yield from _receive(sock, greeting.body_bytes(head))))
+        head = yield from _receive(sock, handshake.PREAMBLE_BYTES)
+        hello = handshake.decode(head, (yield from _receive(sock, handshake.body_bytes(head))))
         if not isinstance(hello, Hello):
             raise FrameError(f"the peer sent {type(hello).__name__} instead of Hello")
         return hello
@@ -189,7 +189,9 @@ class Listener:
         link = self._links.get(place)
         if link is not None and link.ended is not None:
             link = None
-        reason = mistaken(hello) or admit(hello, self._end.job, KnownSession(link.session, link.peer) if link else None)
+        reason = validate_hello(hello) or admit(
+            hello, self._end.job, KnownSession(link.session, link.peer) if link else None
+        )
         if reason is not None:
             self._refuse(half, reason, answer=True)
             return
@@ -197,9 +199,9 @@ class Listener:
             if link is not None:
                 link.end(f"{hello.peer} has replaced {link.peer}")
             link = self._links[place] = Link(self._end, hello.peer, hello.session, dial=None)
-        half.sock.settimeout(GREETING_S)
+        half.sock.settimeout(HANDSHAKE_S)
         try:
-            half.sock.sendall(greeting.encode(Welcome(self._end.me, link.received)))
+            half.sock.sendall(handshake.encode(Welcome(self._end.me, link.received)))
         except OSError:
             half.sock.close()  # the peer will connect again
             return
@@ -213,11 +215,11 @@ class Listener:
         with suppress(OSError):
             if answer:
                 half.sock.settimeout(0.1)  # a short timeout is enough: the answer fits into the kernel's send buffer
-                half.sock.sendall(greeting.encode(Refused(reason[:1000])))
+                half.sock.sendall(handshake.encode(Refused(reason[:1000])))
             # Read what the peer has sent before closing the socket. Unread data would make close() send a TCP reset,
             # and the peer might then lose the answer.
             half.sock.setblocking(False)
-            socket.socket.recv(half.sock, MAX_GREETING_BYTES)
+            socket.socket.recv(half.sock, MAX_HANDSHAKE_BYTES)
         half.sock.close()
 
     def _forget(self, half: _HalfOpen) -> None:

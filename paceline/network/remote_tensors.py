@@ -16,10 +16,10 @@ from msgspec import msgpack
 from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
-from paceline.memory import disk_tensors
+from paceline.core.memory import disk_tensors
+from paceline.core.params.packing import Tensors, pack, unpack
 from paceline.network import tensor_commands
-from paceline.network.tensor_commands import ParameterState, Which
-from paceline.params.packing import Tensors, pack, unpack
+from paceline.network.tensor_commands import ParameterState, TensorRef
 
 _data: Any = torch.Tensor.data
 # ``_DESCRIBING``: tensor methods that read only metadata, such as the shape. ``_VALUES``: tensor attributes that read
@@ -39,11 +39,11 @@ class Asks(Protocol):
 
 
 @dataclass(frozen=True)
-class TensorHome:
+class TensorOwner:
     """Reads and writes one tensor that another process stores, and that tensor's optimizer state."""
 
     stages: Asks
-    which: Which
+    which: TensorRef
     label: str = ""  # the tensor's name in this process's model, if the other process has another name for it
 
     @property
@@ -86,7 +86,7 @@ class RemoteTensor(Tensor):
 
     is_remote = True
 
-    home: TensorHome
+    home: TensorOwner
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -137,7 +137,7 @@ def _deliver(parameter: Tensor, fetched: Tensor) -> None:
             parameter.grad.add_(given)
 
 
-def make_remote(tensor: Tensor, home: TensorHome) -> None:
+def make_remote(tensor: Tensor, home: TensorOwner) -> None:
     """Frees a tensor's memory. From now on ``home`` reads and writes its values in another process."""
     _data.__set__(tensor, _without_values(tensor))
     tensor.__class__ = RemoteParameter if isinstance(tensor, nn.Parameter) else RemoteTensor
@@ -145,7 +145,7 @@ def make_remote(tensor: Tensor, home: TensorHome) -> None:
     tensor.home = home
 
 
-def gradient_of(parameter: Tensor, home: TensorHome) -> Tensor:
+def gradient_of(parameter: Tensor, home: TensorOwner) -> Tensor:
     gradient = _without_values(parameter)
     make_remote(gradient, home)
     return gradient

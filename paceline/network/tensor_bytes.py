@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paceline.engine.checkpoint import safetensors
+from paceline.core.checkpoint import safetensors
 
 
 def as_bytes(tensor: Tensor) -> memoryview:

@@ -1,6 +1,6 @@
 """Commands that read or write tensors in another process.
 
-A ``TensorNote`` (``memory/tensor_line.py``) has the command in its field ``order``, and the argument in ``told``.
+A ``TensorHeader`` (``network/tensor_channel.py``) has the command in its field ``order``, and the argument in ``told``.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
-WRITE = "write"  # sets a tensor's values. Argument: a ``Which``, which names the tensor
+WRITE = "write"  # sets a tensor's values. Argument: a ``TensorRef``, which names the tensor
 WRITE_STATE = "write state"  # sets a parameter's optimizer state. Argument: a ``ParameterState``
-READ = "read"  # returns a tensor's values. Argument: a ``Which``, which names the tensor
+READ = "read"  # returns a tensor's values. Argument: a ``TensorRef``, which names the tensor
 READ_STATE = "read state"  # returns a parameter's optimizer state. Argument: its name
 SCALE = "scale"  # multiplies all gradients by a factor. Argument: the factor
 
 
-class Which(msgspec.Struct, frozen=True):
+class TensorRef(msgspec.Struct, frozen=True):
     """Names a parameter or buffer in a command. ``gradient``: True to refer to the parameter's gradient instead."""
 
     name: str

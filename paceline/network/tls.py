@@ -14,8 +14,8 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from paceline.errors import HostError
-from paceline.memory.system_calls import memfd_create
 from paceline.network.job_key import JobKey
+from paceline.system.system_calls import memfd_create
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from hashlib import blake2b
 from typing import NamedTuple
 
-MOST_VOTES = 4
+MAX_VOTES = 4
 
 
 class Vote(NamedTuple):
@@ -44,7 +44,7 @@ def is_disputed(votes: Sequence[Vote]) -> bool:
 def next_voters(votes: Sequence[Vote], workers: Sequence[int]) -> list[int]:
     """Returns the workers that may compute the audited batch next; one of them must. Empty if the audit is over."""
     voted = [vote.worker for vote in votes]
-    if right_digest(votes) is not None or len(set(voted)) > 2 or len(votes) >= MOST_VOTES:
+    if right_digest(votes) is not None or len(set(voted)) > 2 or len(votes) >= MAX_VOTES:
         return []
     fresh = [worker for worker in workers if worker not in voted]
     return fresh or [worker for worker in workers if len(votes) > 1 and voted.count(worker) == 1]

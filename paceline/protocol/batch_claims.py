@@ -6,7 +6,7 @@ Laws
   2. With m workers in the step, the i-th computes the batches i, i + m, ... After that it may take unclaimed batches of
      slower workers, except each worker's first batch.
   3. When all gradients are stored and the audit is over (``audit.py``), a worker *seals* the step. Nothing is stored
-     after that. Only then do the workers average the gradients (``rounds.py``), in the order of the batches.
+     after that. Only then do the workers average the gradients (``sync_steps.py``), in the order of the batches.
   4. If an audit finds a worker's gradient wrong, the worker gets no more batches in that step, and its other gradients
      of the step are computed again. After a second wrong gradient, it never gets a batch again.
 
@@ -21,20 +21,20 @@ from dataclasses import dataclass
 import msgspec
 
 from paceline.protocol import audit
-from paceline.protocol.audit import MOST_VOTES, Vote
-from paceline.protocol.log import Words
+from paceline.protocol.audit import MAX_VOTES, Vote
 from paceline.protocol.messages import Number
-from paceline.protocol.rounds import Waiting
+from paceline.protocol.sync_steps import Waiting
+from paceline.protocol.update_log import Words
 
-MOST_FINDINGS = 2
+MAX_FINDINGS = 2
 _SEALED, _COUNT, _VOTED_IN, _VOTES, _FIRST_VOTE = range(5)
-_HEADER = _FIRST_VOTE + 2 * MOST_VOTES
+_HEADER = _FIRST_VOTE + 2 * MAX_VOTES
 _ARRIVED, _CLAIM, _FINDINGS, _FOUND_IN = range(4)  # offsets of the integers that are stored for each worker
 _STORED, _BY, _DIGEST, _SETTINGS = range(4)  # offsets of the integers that are stored for each batch
 _EACH = 4
 
 
-class Turn(msgspec.Struct, frozen=True, array_like=True):
+class BatchClaim(msgspec.Struct, frozen=True, array_like=True):
     """Tells a worker which batch of the step to compute. ``members``: the number of workers in the step. ``place``:
     this worker's index among them.
 
@@ -97,12 +97,12 @@ class BatchClaims:
             return step.audited
         return Waiting(voters[0], f"worker {voters[0]} has not audited batch {step.audited}") if voters else None
 
-    def turn(self, step: OpenStep, worker: int, members: Sequence[int], batch: int | None) -> Turn:
+    def turn(self, step: OpenStep, worker: int, members: Sequence[int], batch: int | None) -> BatchClaim:
         """Returns the message that tells ``worker`` to compute ``batch``. If ``batch`` is None, the worker computes an
         arbitrary batch, and that gradient is not used."""
         trusted = self._trusted(step, members)
         place = trusted.index(worker) if worker in trusted else 0
-        return Turn(place % step.count if batch is None else batch, place, len(trusted), is_spare=batch is None)
+        return BatchClaim(place % step.count if batch is None else batch, place, len(trusted), is_spare=batch is None)
 
     def _trusted(self, step: OpenStep, members: Sequence[int]) -> Sequence[int]:
         """Returns the workers that get batches: those that have not failed an audit, or all if all have failed one."""
@@ -110,7 +110,7 @@ class BatchClaims:
 
     def _is_distrusted(self, step: OpenStep, worker: int) -> bool:
         start = _HEADER + _EACH * worker
-        return self._words[start + _FOUND_IN] == step.stamp or self._words[start + _FINDINGS] >= MOST_FINDINGS
+        return self._words[start + _FOUND_IN] == step.stamp or self._words[start + _FINDINGS] >= MAX_FINDINGS
 
     def _is_stored(self, step: OpenStep, batch: int, trusted: Sequence[int]) -> bool:
         start = self._batches + _EACH * batch
@@ -178,7 +178,7 @@ class BatchClaims:
         """Records a worker's gradient hash for the audited batch. Returns the workers whose gradients this proves
         wrong. Call it after ``store``."""
         words, before = self._words, self.votes(step)
-        if len(before) == MOST_VOTES or audit.right_digest(before) is not None or self.is_sealed(step):
+        if len(before) == MAX_VOTES or audit.right_digest(before) is not None or self.is_sealed(step):
             return []
         wrong = audit.wrong_workers([*before, vote])
         for worker in wrong:

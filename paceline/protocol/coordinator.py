@@ -21,9 +21,9 @@ from paceline.protocol.effects import (
     Effect,
     GiveMemory,
     GiveUp,
-    MessageCame,
+    MessageReceived,
+    ShowMessage,
     StopServers,
-    Tell,
 )
 from paceline.protocol.server_changes import Servers, replaced
 
@@ -111,11 +111,11 @@ class Coordinator:
 
     def handle(self, event: CoordinatorEvent) -> list[Effect]:
         match event:
-            case MessageCame(role="worker", rank=rank, message=message):
+            case MessageReceived(role="worker", rank=rank, message=message):
                 return self._hear(rank, self._workers[rank], message)
-            case MessageCame(role="server", rank=rank, message=messages.Joined()):
+            case MessageReceived(role="server", rank=rank, message=messages.Joined()):
                 return self._servers.joined(rank)
-            case MessageCame(role=role, rank=rank, message=messages.Failed() as failure):
+            case MessageReceived(role=role, rank=rank, message=messages.Failed() as failure):
                 return self._fail(role, rank, failure)
             case messages.Exited(role="worker", rank=rank):
                 return self._worker_died(rank, self._workers[rank], event)
@@ -131,14 +131,14 @@ class Coordinator:
                 return self._open(rank)
             case messages.Interrupt() if not self._interrupted:
                 self._interrupted = True
-                return [Tell("interrupt", "stopping after this step and saving a checkpoint")]
+                return [ShowMessage("interrupt", "stopping after this step and saving a checkpoint")]
         return []
 
     def _hear(self, rank: int, worker: _Worker, message: messages.AnyMessage) -> list[Effect]:
         match message:
             case messages.Wrap():
                 return self._wrap(rank, message)
-            case messages.Alarm(text=text) if text == NEVER_WRAPPED:
+            case messages.UserNotice(text=text) if text == NEVER_WRAPPED:
                 return self._warn_of_no_wrap()
             case messages.Steps():
                 worker.step_reports += 1
@@ -146,23 +146,25 @@ class Coordinator:
                     was_replaced, worker.deaths = worker.deaths > 0, 0
                     self._servers.deaths.clear()
                     self._party_deaths.clear()
-                    return [Tell("back", f"worker {rank} trains again", "worker", rank)] if was_replaced else []
+                    return [ShowMessage("back", f"worker {rank} trains again", "worker", rank)] if was_replaced else []
             case messages.Joined(epoch=epoch):
                 worker.is_coming = False
-                return [Tell("join", f"worker {rank} trains with the others, from epoch {epoch} on", "worker", rank)]
+                return [
+                    ShowMessage("join", f"worker {rank} trains with the others, from epoch {epoch} on", "worker", rank)
+                ]
             case messages.Failed():
                 return self._worker_failed(rank, worker, message)
             case messages.Finished() if not worker.has_finished:
                 worker.has_finished = True
                 if worker.is_leaving:
                     return self._allocate_all()
-                return [Tell("leave", f"worker {rank} has finished", "worker", rank), *self._check_stuck()]
+                return [ShowMessage("leave", f"worker {rank} has finished", "worker", rank), *self._check_stuck()]
             case messages.Ended(reason=reason):
                 is_first, by_user = not self.reason, reason == messages.INTERRUPTED
                 if is_first or by_user:
                     self.reason = reason
                 if is_first and not by_user:  # after Ctrl-C, the user has already seen a message
-                    return [Tell("stop", f"training has ended: {reason}")]
+                    return [ShowMessage("stop", f"training has ended: {reason}")]
         return []
 
     # --- collective calls ---
@@ -212,7 +214,7 @@ class Coordinator:
         if self._failed:
             return []
         self._failed = True
-        return [Tell("failed", _told_of(role, rank, failure), role, rank), Abort(role, rank, failure)]
+        return [ShowMessage("failed", _told_of(role, rank, failure), role, rank), Abort(role, rank, failure)]
 
     def _worker_failed(self, rank: int, worker: _Worker, failure: messages.Failed) -> list[Effect]:
         """Stores the error that a worker reports before its process ends, or fails the run."""
@@ -226,7 +228,7 @@ class Coordinator:
                 return self._fail("worker", rank, failure)
             self._exceptions.add(exception)
             worker.failure = failure
-            return [Tell("raised", _told_of("worker", rank, failure), "worker", rank)]
+            return [ShowMessage("raised", _told_of("worker", rank, failure), "worker", rank)]
         elif failure.kind == "Poisoned":
             worker.poisoned += 1
         elif failure.kind != "WorkersLost":  # WorkersLost: a worker on another host has died, and may be replaced
@@ -259,7 +261,7 @@ class Coordinator:
         if self._wraps or self.parties or not self.warns_of_no_wrap:
             return []
         self.warns_of_no_wrap = False
-        return [Tell("warning", NEVER_WRAPPED)]
+        return [ShowMessage("warning", NEVER_WRAPPED)]
 
     def _replace(self, rank: int, worker: _Worker, what: str, failure: messages.Failed, then: str) -> list[Effect]:
         """Replaces a worker that has died, lets the other workers continue without a replacement, or fails the run.
@@ -279,12 +281,16 @@ class Coordinator:
         elif left < (self.wanted if self._min_workers is None else self._min_workers) and not self._interrupted:
             if failure.kind not in ("Poisoned", "NotBack"):
                 failure = _repeated(failure, worker.deaths)
-            return [Tell("died", what, "worker", rank, ends_run=True), *self._fail("worker", rank, failure)]
+            return [ShowMessage("died", what, "worker", rank, ends_run=True), *self._fail("worker", rank, failure)]
         worker.has_ended = True
         ends_run = not left or self._interrupted
         if not ends_run:
             what += f"; the other{f' {left} go' if left > 1 else ' goes'} on without it"
-        effects: list[Effect] = [Tell("died", what, "worker", rank, ends_run), GiveUp(rank), *self._allocate_all()]
+        effects: list[Effect] = [
+            ShowMessage("died", what, "worker", rank, ends_run),
+            GiveUp(rank),
+            *self._allocate_all(),
+        ]
         return [*effects, StopServers()] if self._have_all_ended else effects
 
     def _server_died(self, end: messages.Exited) -> list[Effect]:
@@ -308,7 +314,7 @@ class Coordinator:
         return replaced("party", end.rank, lost.what)
 
     def _fail_by_death(self, role: str, rank: int, lost: messages.Failed) -> list[Effect]:
-        return [Tell("died", lost.what, role, rank, ends_run=True), *self._fail(role, rank, lost)]
+        return [ShowMessage("died", lost.what, role, rank, ends_run=True), *self._fail(role, rank, lost)]
 
     # --- scaling ---
 
@@ -343,7 +349,7 @@ class Coordinator:
         del self._workers[rank]
         number = sum(not worker.is_lost for worker in self._workers.values())
         text = f"worker {rank} has left; {number} {'goes' if number == 1 else 'go'} on"
-        effects: list[Effect] = [Tell("leave", text, "worker", rank)]
+        effects: list[Effect] = [ShowMessage("leave", text, "worker", rank)]
         effects += self._open(rank) if rank < self.wanted and not self.is_ending else self._allocate_all()
         return [*effects, StopServers()] if self._have_all_ended else effects
 

@@ -13,7 +13,7 @@ Column = dict[int, int | float]  # row -> a checksum of that row; only some rows
 
 
 class DataSummary(msgspec.Struct, frozen=True):
-    """A few numbers that describe a loader's data (``data/data_summary.py``).
+    """A few numbers that describe a loader's data (``core/data/data_summary.py``).
 
     ``samples``: None if unknown. ``sampler``: the name of its class. ``columns``: by the attribute that has the rows.
     """

@@ -7,7 +7,7 @@ import msgspec
 from paceline.protocol import messages
 
 
-class MessageCame(msgspec.Struct, frozen=True):
+class MessageReceived(msgspec.Struct, frozen=True):
     """Event: a worker or server has sent ``message`` to the launcher."""
 
     role: str
@@ -17,7 +17,7 @@ class MessageCame(msgspec.Struct, frozen=True):
 
 # Exited: a process has ended. Scale: the user wants another number of workers or servers, and the host has room for it.
 # Interrupt: the user has pressed Ctrl-C; processes that die after that are not replaced.
-CoordinatorEvent = MessageCame | messages.Exited | messages.Scale | messages.Interrupt | messages.MachineChanged
+CoordinatorEvent = MessageReceived | messages.Exited | messages.Scale | messages.Interrupt | messages.MachineChanged
 
 
 class Allocate(msgspec.Struct, frozen=True):
@@ -56,10 +56,10 @@ class AskToLeave(msgspec.Struct, frozen=True):
 
 
 class SetServers(msgspec.Struct, frozen=True):
-    """Announce which parameter servers update the parameters from now on. ``crew`` encodes their number
-    (protocol/crew.py). Servers with rank ``kept`` or higher must leave the run."""
+    """Announce which parameter servers update the parameters from now on. ``server_group`` encodes their number
+    (protocol/server_group.py). Servers with rank ``kept`` or higher must leave the run."""
 
-    crew: int
+    server_group: int
     kept: int
 
 
@@ -77,7 +77,7 @@ class Abort(msgspec.Struct, frozen=True):
     failure: messages.Failed
 
 
-class Tell(msgspec.Struct, frozen=True):
+class ShowMessage(msgspec.Struct, frozen=True):
     """Show this text to the user."""
 
     kind: str
@@ -91,4 +91,6 @@ class StopServers(msgspec.Struct, frozen=True):
     """Stop the parameter servers, since all workers have finished."""
 
 
-Effect = Allocate | GiveMemory | Replace | AddProcess | AskToLeave | SetServers | GiveUp | Abort | Tell | StopServers
+Effect = (
+    Allocate | GiveMemory | Replace | AddProcess | AskToLeave | SetServers | GiveUp | Abort | ShowMessage | StopServers
+)

@@ -50,7 +50,7 @@ class Memory(Message, frozen=True, tag=2):
 
 
 class Steps(Message, frozen=True, tag=3):
-    """A worker reports finished steps. ``rows``: float64[n, 14], the metrics of each step (engine/steps/metrics.py)."""
+    """A worker reports finished steps. ``rows``: float64[n, 14], the metrics of each step (core/steps/metrics.py)."""
 
     rows: bytes
 
@@ -145,7 +145,7 @@ class Exited(Message, frozen=True, tag=12):
     status: int
 
 
-class ZygoteReady(Message, frozen=True, tag=13):
+class ForkserverReady(Message, frozen=True, tag=13):
     """The process from which workers will be forked has imported torch."""
 
     versions: dict[str, str]
@@ -210,14 +210,14 @@ class Scaled(Message, frozen=True, tag=42):
 ONCE = "once"  # the kind of an Alarm that several workers may send, and that the user gets once
 
 
-class Alarm(Message, frozen=True, tag=15):
+class UserNotice(Message, frozen=True, tag=15):
     """A warning or a note for the user; training continues. ``kind``: see events.Notice."""
 
     text: str
     kind: str = "alarm"
 
 
-class Reads(Message, frozen=True, tag=43):
+class DataFingerprint(Message, frozen=True, tag=43):
     """Reports which data a worker's loader reads, so that the launcher can compare workers.
 
     ``fingerprint``: a hash of the whole dataset, of a stream's first batch (``is_batch``), or of the order of the
@@ -238,7 +238,7 @@ class Writes(Message, frozen=True, tag=45):
 
     path: str
     is_new: bool = False
-    is_folder: bool = False
+    is_directory: bool = False
 
 
 class WeightsLoaded(Message, frozen=True, tag=47):
@@ -251,7 +251,7 @@ class WeightsLoaded(Message, frozen=True, tag=47):
     line: str
 
 
-class Computes(Message, frozen=True, tag=48):
+class GradientFingerprint(Message, frozen=True, tag=48):
     """Reports a hash of the worker's first gradients. ``from_loader``: True if it trains on a wrapped loader."""
 
     fingerprint: int
@@ -281,7 +281,7 @@ class Plateau(Message, frozen=True, tag=50):
     line: str
 
 
-class Stands(Message, frozen=True, tag=46):
+class BlockedAt(Message, frozen=True, tag=46):
     """Reports where the worker's script waits for other workers. ``place``: such as ``run.sum at train.py:41``."""
 
     place: str

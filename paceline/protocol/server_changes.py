@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from paceline.protocol.crew import crew_word
-from paceline.protocol.effects import AddProcess, Effect, Replace, SetServers, Tell
+from paceline.protocol.effects import AddProcess, Effect, Replace, SetServers, ShowMessage
+from paceline.protocol.server_group import server_group_word
 
 
 class Servers:
@@ -11,7 +11,7 @@ class Servers:
     update the parameters. A dead server is replaced, up to ``restarts`` times in a row."""
 
     def __init__(self, count: int, restarts: int) -> None:
-        self.wanted = self._crew = self._kept = count
+        self.wanted = self._server_group = self._kept = count
         self._crews = 0  # how many times the set of active servers has changed
         self.deaths: dict[int, int] = {}  # server -> how many times it has died since the workers last finished a step
         self._restarts = restarts
@@ -30,8 +30,8 @@ class Servers:
         if self._coming.pop(rank, None) is None:
             return []
         text = f"server {rank} has joined and updates its part of the parameters"
-        told = [] if rank in self._leaving else [Tell("join", text, "server", rank)]
-        return [*told, *self._change_crew()]
+        told = [] if rank in self._leaving else [ShowMessage("join", text, "server", rank)]
+        return [*told, *self._change_server_group()]
 
     def died(self, rank: int, status: int, what: str, *, may_replace: bool) -> list[Effect]:
         """Called when a server's process has ended. Replaces the server, unless it was asked to leave. Returns an empty
@@ -45,7 +45,7 @@ class Servers:
             if self._coming[rank] > self._restarts:
                 self.wanted = min(self.wanted, rank)
                 self._leaving |= {other for other in self._here if other >= rank}
-                return [Tell("died", f"{what}; the others go on without it", "server", rank), *self._left(rank)]
+                return [ShowMessage("died", f"{what}; the others go on without it", "server", rank), *self._left(rank)]
         else:
             self.deaths[rank] = self.deaths.get(rank, 0) + 1
             if self.deaths[rank] > self._restarts:
@@ -58,7 +58,7 @@ class Servers:
         self._coming.pop(rank, None)
         number = len(self._here)
         text = f"server {rank} has left; {number} {'goes' if number == 1 else 'go'} on"
-        return [Tell("leave", text, "server", rank), *self._open_missing()]
+        return [ShowMessage("leave", text, "server", rank), *self._open_missing()]
 
     def _open_missing(self) -> list[Effect]:
         """Starts the missing servers. While a server is leaving, starts none with a higher rank, since higher ranks
@@ -66,24 +66,24 @@ class Servers:
         missing = [rank for rank in range(self._kept_now) if rank not in self._here]
         self._here |= set(missing)
         self._coming |= dict.fromkeys(missing, 0)
-        return [*self._change_crew(), *(AddProcess(rank, "server") for rank in missing)]
+        return [*self._change_server_group(), *(AddProcess(rank, "server") for rank in missing)]
 
     @property
     def _kept_now(self) -> int:
         return min([self.wanted, *self._leaving])
 
-    def _change_crew(self) -> list[Effect]:
+    def _change_server_group(self) -> list[Effect]:
         """Announces which servers update the parameters, if that has changed. Excludes servers that were asked to
         leave, even if the user has asked for more servers since then."""
         away = self._coming.keys() | self._leaving
-        crew = next((rank for rank in range(self.wanted) if rank in away), self.wanted)
+        server_group = next((rank for rank in range(self.wanted) if rank in away), self.wanted)
         kept = self._kept_now
-        if (crew, kept) == (self._crew, self._kept):
+        if (server_group, kept) == (self._server_group, self._kept):
             return []
-        self._crews += crew != self._crew
-        self._crew, self._kept = crew, kept
-        return [SetServers(crew_word(self._crews, crew), kept)]
+        self._crews += server_group != self._server_group
+        self._server_group, self._kept = server_group, kept
+        return [SetServers(server_group_word(self._crews, server_group), kept)]
 
 
 def replaced(role: str, rank: int, what: str, then: str = "another takes its place") -> list[Effect]:
-    return [Tell("died", f"{what}; {then}", role, rank), Replace(rank, role)]
+    return [ShowMessage("died", f"{what}; {then}", role, rank), Replace(rank, role)]

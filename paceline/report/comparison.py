@@ -25,7 +25,7 @@ _SMOOTH = 0.05  # width of the loss's moving average, as a fraction of the sampl
 _OF_ONE_RUN = ("name", "seed", "run_dir")  # settings that may differ between runs of the same configuration
 
 
-class RunCourse(NamedTuple):
+class RunCurve(NamedTuple):
     """The loss curve and speed of one run.
 
     ``loss[i]`` is the moving average of the loss after ``time_s[i]`` seconds and ``trained[i]`` samples (or steps); NaN
@@ -48,7 +48,7 @@ class Comparison(NamedTuple):
     (samples or steps). ``goal`` is the lowest loss that every run has reached; None if a run logged no loss.
     """
 
-    ways: dict[str, list[RunCourse]]
+    ways: dict[str, list[RunCurve]]
     common: int
     unit: str
     goal: float | None
@@ -57,17 +57,17 @@ class Comparison(NamedTuple):
         """Returns configuration name -> metric name (speed, loss, ...) -> a list with one value for each run."""
         return {
             name: {
-                "samples_per_s": [course.samples_per_s for course in courses],
-                "loss": [course.final_loss for course in courses],
-                "loss_at_common": [_last(course.loss[course.trained <= self.common]) for course in courses],
-                "seconds_to_common_loss": [self._seconds_to_goal(course) for course in courses],
-                "waiting": [course.shares[-1] for course in courses],
+                "samples_per_s": [curve.samples_per_s for curve in curves],
+                "loss": [curve.final_loss for curve in curves],
+                "loss_at_common": [_last(curve.loss[curve.trained <= self.common]) for curve in curves],
+                "seconds_to_common_loss": [self._seconds_to_goal(curve) for curve in curves],
+                "waiting": [curve.shares[-1] for curve in curves],
             }
-            for name, courses in self.ways.items()
+            for name, curves in self.ways.items()
         }
 
-    def _seconds_to_goal(self, course: RunCourse) -> float | None:
-        return None if self.goal is None else float(course.time_s[course.loss <= self.goal][0])
+    def _seconds_to_goal(self, curve: RunCurve) -> float | None:
+        return None if self.goal is None else float(curve.time_s[curve.loss <= self.goal][0])
 
 
 def compare(runs: Sequence[RunFiles]) -> Comparison:
@@ -78,18 +78,18 @@ def compare(runs: Sequence[RunFiles]) -> Comparison:
         raise UsageError(f"run {idle!r} has finished no step, so it cannot be compared", fix="paceline runs list")
     unit = "samples" if all(series.samples[-1] for series in read) else "steps"
     common = min(float((series.samples if unit == "samples" else series.step)[-1]) for series in read)
-    courses = [_course(run, series, unit, common) for run, series in zip(runs, read, strict=True)]
-    lowest = max(min(course.loss[np.isfinite(course.loss)], default=math.inf) for course in courses)
-    ways = {name: [courses[place] for place in places] for name, places in _ways(runs).items()}
+    curves = [_curve(run, series, unit, common) for run, series in zip(runs, read, strict=True)]
+    lowest = max(min(curve.loss[np.isfinite(curve.loss)], default=math.inf) for curve in curves)
+    ways = {name: [curves[place] for place in places] for name, places in _ways(runs).items()}
     return Comparison(ways, int(common), unit, float(lowest) if lowest < math.inf else None)
 
 
-def _course(run: RunFiles, series: Series, unit: str, common: float) -> RunCourse:
+def _curve(run: RunFiles, series: Series, unit: str, common: float) -> RunCurve:
     trained = series.samples if unit == "samples" else series.step
     ended_s = float(series.time_s[-1])
     # Training time in seconds, from the first batch on, without the start of the processes
     seconds = (run.summary.seconds if run.summary else 0.0) or ended_s - float(series.time_s[0])
-    return RunCourse(
+    return RunCurve(
         run,
         series.time_s - ended_s + seconds,
         trained,
@@ -144,7 +144,7 @@ def _is_clear(faster: Sequence[float], slower: Sequence[float]) -> bool:
 
 def notes(found: Comparison) -> list[str]:
     """Returns caveats to print below the comparison table, such as that all seeds gave the same losses."""
-    runs = [course.run for courses in found.ways.values() for course in courses]
+    runs = [curve.run for curves in found.ways.values() for curve in curves]
     infos, fixed = [run.info for run in runs if run.info], {run.setting("batches_per_step") for run in runs}
     told = []
     if fixed != {None}:

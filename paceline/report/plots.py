@@ -22,7 +22,7 @@ MARKS = {"died": ("#d1603d", "v", "a process died"), "resume": ("#3d8b5a", ">", 
 SHARES = {"computing": "#9dc3a5", "exchanging": "#f0c36d", "waiting": "#d98880"}
 # Line colours of a comparison plot, one for each configuration
 COLOURS = (LINE, "#d1603d", "#3d8b5a", "#8a5aa8", "#c49a1a", "#4bacc6", "#7a828c", "#b5476d")
-MOST_NAMES = 24  # the most layer names in the legend of the gradient plot
+MAX_NAMES = 24  # the most layer names in the legend of the gradient plot
 LOG_RATIO = 30.0  # a loss that falls by more than this factor is drawn on a logarithmic axis
 
 
@@ -59,7 +59,7 @@ def gradient_plot(directory: Path) -> Path | None:
 
     figure = _figure(8.0, 5.0)
     axes = figure.subplots()
-    apart = -(-len(layers) // MOST_NAMES)  # the legend names every n-th layer only, if there are too many
+    apart = -(-len(layers) // MAX_NAMES)  # the legend names every n-th layer only, if there are too many
     for place, (name, norms) in enumerate(layers.items()):
         colour = colormaps["viridis"](0.95 * place / max(len(layers) - 1, 1))
         axes.plot(
@@ -95,27 +95,27 @@ def rates_plot(rates: Sequence[float], losses: Sequence[float], chosen: float | 
 def comparison_plot(found: Comparison, path: Path) -> Path | None:
     """Plots the loss against time and against samples, with one colour for each configuration, and how the workers
     spent their time. Returns ``path``; None if no run has logged a loss, or if the file cannot be written."""
-    if not any(np.isfinite(course.loss).any() for courses in found.ways.values() for course in courses):
+    if not any(np.isfinite(curve.loss).any() for curves in found.ways.values() for curve in curves):
         return None
     figure = _figure(10.0, 4.6 + 0.25 * len(found.ways))
     places = figure.subplot_mosaic([["time", "samples"], ["shares", "shares"]], height_ratios=[14, 1 + len(found.ways)])
     over_time, over_samples, shares = places.values()
     over_samples.sharey(over_time)
-    for place, (name, courses) in enumerate(found.ways.items()):
+    for place, (name, curves) in enumerate(found.ways.items()):
         colour = COLOURS[place % len(COLOURS)]
-        for number, course in enumerate(courses):
-            for axes, along in ((over_time, course.time_s), (over_samples, course.trained)):
+        for number, curve in enumerate(curves):
+            for axes, along in ((over_time, curve.time_s), (over_samples, curve.trained)):
                 axes.plot(
-                    along, course.loss, color=colour, linewidth=1.6, alpha=0.85, label="" if number else _plain(name)
+                    along, curve.loss, color=colour, linewidth=1.6, alpha=0.85, label="" if number else _plain(name)
                 )
-        left, parts = 0.0, 100 * np.mean([course.shares for course in courses], axis=0)
+        left, parts = 0.0, 100 * np.mean([curve.shares for curve in curves], axis=0)
         for (label, fill), part in zip(SHARES.items(), parts, strict=True):
             shares.barh(_plain(name), part, left=left, color=fill, label="" if place else label)
             left += part
     if found.goal is not None:
         for axes in (over_time, over_samples):
             axes.axhline(found.goal, color=GREY, linewidth=0.8, linestyle=":")
-        known = np.concatenate([course.loss for courses in found.ways.values() for course in courses])
+        known = np.concatenate([curve.loss for curves in found.ways.values() for curve in curves])
         if np.nanmin(known) > 0 and np.nanmax(known) / np.nanmin(known) > LOG_RATIO:
             over_time.set_yscale("log")
         over_time.legend(frameon=False, fontsize=9, labelcolor=INK)

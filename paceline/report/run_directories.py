@@ -20,7 +20,7 @@ import msgspec
 from paceline import config_file
 from paceline.errors import PacelineError, UsageError
 from paceline.events import Metric, Notice, RunInfo, Summary, Wrapped, read_records
-from paceline.run_lock import COORDINATOR, ORDER, hand_folders, is_locked
+from paceline.run_lock import COORDINATOR, ORDER, agent_directories, is_locked
 
 TAIL_BYTES = 64 * 1024
 T = TypeVar("T")
@@ -54,7 +54,7 @@ class RunFiles:
     def coordinator(self) -> str:
         """The name of the machine that coordinates a ``--hosts`` run, as last recorded in this directory; else ""."""
         with suppress(OSError, ValueError):
-            files = [folder / COORDINATOR for folder in hand_folders(self.directory)]
+            files = [directory / COORDINATOR for directory in agent_directories(self.directory)]
             return max(files, key=lambda path: path.stat().st_mtime_ns).read_text()
         return ""
 
@@ -66,8 +66,8 @@ class RunFiles:
         An agent starts a machine's workers. Its folder holds the arguments needed to restart it and rejoin the run.
         """
         with suppress(OSError):
-            found = [folder for folder in hand_folders(self.directory) if (folder / ORDER).exists()]
-            return sorted(found, key=lambda folder: -(folder / ORDER).stat().st_mtime_ns)
+            found = [directory for directory in agent_directories(self.directory) if (directory / ORDER).exists()]
+            return sorted(found, key=lambda directory: -(directory / ORDER).stat().st_mtime_ns)
         return []
 
     def setting(self, name: str) -> object:
@@ -99,10 +99,10 @@ def read_run(directory: Path) -> RunFiles:
     )
 
 
-def goes_on(directory: Path) -> bool:
+def is_running(directory: Path) -> bool:
     """True while the run is active: its coordinator process, or an agent process of ``--hosts``, holds a lock in this
     directory."""
-    return any(map(is_locked, (directory, *hand_folders(directory))))
+    return any(map(is_locked, (directory, *agent_directories(directory))))
 
 
 def _is_lost(directory: Path, info: RunInfo) -> bool:
@@ -111,42 +111,42 @@ def _is_lost(directory: Path, info: RunInfo) -> bool:
     False for a run that was started on another machine, whose lock may be invisible here. With ``--hosts``, the lock of
     this machine's agent process counts too.
     """
-    if hand_folders(directory) and info.engine == "ssh":
-        return info.status in UNFINISHED and not goes_on(directory)
+    if agent_directories(directory) and info.engine == "ssh":
+        return info.status in UNFINISHED and not is_running(directory)
     front = next((process for process in info.processes if process.role == "front"), None)
     is_from_here = front is not None and front.host == platform.node()
     return is_from_here and info.status in UNFINISHED and not is_locked(directory)
 
 
-def list_runs(folder: Path) -> list[RunFiles]:
+def list_runs(directory: Path) -> list[RunFiles]:
     """Returns the runs in a folder, the oldest first. The folder need not exist."""
-    return [read_run(path) for path in _in_order(folder)]
+    return [read_run(path) for path in _in_order(directory)]
 
 
-def find_run(folder: Path, wanted: str | None) -> RunFiles:
+def find_run(directory: Path, wanted: str | None) -> RunFiles:
     """Returns the run whose path, name or part of a name (if unique) is ``wanted``. Raises UsageError.
 
     None selects the newest run. So does "last", unless a run has "last" in its name.
     """
     if wanted is not None and (Path(wanted) / "run.json").is_file():
         return read_run(Path(wanted))
-    paths = _in_order(folder)
+    paths = _in_order(directory)
     if not paths:
-        raise UsageError(f"no runs in {folder.absolute()}", options={"run_dir": "DIR"})
+        raise UsageError(f"no runs in {directory.absolute()}", options={"run_dir": "DIR"})
     names = [path.name for path in paths]
     if wanted is None or (wanted == "last" and not any(wanted in name for name in names)):
         return read_run(paths[-1])
     matches = [wanted] if wanted in names else [name for name in names if wanted in name]
     if len(matches) == 1:
-        return read_run(folder / matches[0])
+        return read_run(directory / matches[0])
     if matches:
         what = f"{len(matches)} runs have {wanted!r} in their name"
         raise UsageError(what, why=f"the newest are {', '.join(matches[-5:])}", meant=(wanted, matches[-1]))
     close = difflib.get_close_matches(wanted, names, n=1, cutoff=0.4)
-    what = f"no run in {folder.absolute()} has {wanted!r} in its name"
+    what = f"no run in {directory.absolute()} has {wanted!r} in its name"
     if close:
         raise UsageError(what, meant=(wanted, close[0]))
-    raise UsageError(what, fix=shlex.join(["paceline", "runs", "list", "--run-dir", str(folder)]))
+    raise UsageError(what, fix=shlex.join(["paceline", "runs", "list", "--run-dir", str(directory)]))
 
 
 def count_parameters(directory: Path) -> int:
@@ -158,7 +158,7 @@ def last_notices(directory: Path, count: int) -> list[Notice]:
     return _tail(directory / "events.jsonl", Notice, count)
 
 
-def _in_order(folder: Path) -> list[Path]:
+def _in_order(directory: Path) -> list[Path]:
     def natural(name: str) -> list[Any]:  # sort key that compares numbers by value: -2 before -10
         return [int(part) if part.isdigit() else part for part in re.split(r"(\d+)", name, flags=re.ASCII)]
 
@@ -167,7 +167,7 @@ def _in_order(folder: Path) -> list[Path]:
         written_ns = settings.stat().st_mtime_ns if settings.is_file() else 0
         return natural(path.name[: len("20260131-0900")]), written_ns, natural(path.name)
 
-    return sorted((path.parent for path in folder.glob("*/run.json")), key=begun)
+    return sorted((path.parent for path in directory.glob("*/run.json")), key=begun)
 
 
 def _decoded(path: Path, kind: type[T]) -> T | None:

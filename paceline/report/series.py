@@ -11,7 +11,7 @@ import numpy as np
 
 from paceline.events import Metric, read_records
 
-MOST_BINS = 3000  # twice the plot's width in pixels
+MAX_BINS = 3000  # twice the plot's width in pixels
 FloatColumn: TypeAlias = "np.ndarray[Any, np.dtype[np.float64]]"
 
 
@@ -41,7 +41,7 @@ class Series(NamedTuple):
         return {name: time / (sum(times.values()) or 1.0) for name, time in times.items()}
 
 
-def read_series(path: Path, most: int = MOST_BINS) -> Series:
+def read_series(path: Path, most: int = MAX_BINS) -> Series:
     """Reads metrics.jsonl as at most ``most`` bins of consecutive steps; none if the file is missing. Several
     lines of one step, as after an epoch, share a bin."""
     values = array("d")

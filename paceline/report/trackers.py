@@ -25,10 +25,10 @@ from paceline.events import Metric, Notice, Record, Started, Summary
 
 END_S = 60.0  # seconds that trackers get to upload their remaining metrics after training ends
 _AGAIN_S = 60.0  # pause before a tracker that has failed is tried again
-_MOST_STEPS = 100_000  # the most steps that are buffered for a slow or failing tracker; metrics.jsonl has them all
+_MAX_STEPS = 100_000  # the most steps that are buffered for a slow or failing tracker; metrics.jsonl has them all
 # Limits of MLflow (mlflow/utils/validation.py)
-_MOST_METRICS = 1000  # the most metrics that MLflow accepts in one request
-_MOST_CHARACTERS = 250  # the longest metric name that MLflow accepts
+_MAX_METRICS = 1000  # the most metrics that MLflow accepts in one request
+_MAX_CHARACTERS = 250  # the longest metric name that MLflow accepts
 
 Points: TypeAlias = deque[tuple[int, dict[str, float]]]  # queue of (step number, metric name -> value) to be sent
 
@@ -112,7 +112,7 @@ class _Tracker:
     def _follow(self) -> None:
         """Sends metrics to the tracker until the run ends. If the tracker fails, buffers them and retries every
         minute."""
-        points: Points = deque(maxlen=_MOST_STEPS)
+        points: Points = deque(maxlen=_MAX_STEPS)
         tool: OpenTracker | None = None
         summary, again_s = None, 0.0
         while summary is None:
@@ -147,8 +147,8 @@ class _Tracker:
             record = self._records.get()
             if isinstance(record, Summary):
                 return record
-            if len(points) == _MOST_STEPS:
-                self.lacks(f"it is more than {_MOST_STEPS:,} steps behind the training")
+            if len(points) == _MAX_STEPS:
+                self.lacks(f"it is more than {_MAX_STEPS:,} steps behind the training")
             points.append(_point(record))
             if self._records.empty():
                 return None
@@ -220,13 +220,13 @@ def _mlflow(run: TrackedRun) -> OpenTracker:
         while points:
             metrics, steps, at_ms = list[Any](), 0, int(1000 * time.time())
             for step, values in points:
-                if metrics and len(metrics) + len(values) > _MOST_METRICS:
+                if metrics and len(metrics) + len(values) > _MAX_METRICS:
                     break
                 metrics += [mlflow.entities.Metric(_accepted(name), values[name], at_ms, step) for name in values]
                 steps += 1
             # One step alone may have more metrics than fit into a request
-            for start in range(0, len(metrics), _MOST_METRICS):
-                mlflow.MlflowClient().log_batch(number, metrics[start : start + _MOST_METRICS])
+            for start in range(0, len(metrics), _MAX_METRICS):
+                mlflow.MlflowClient().log_batch(number, metrics[start : start + _MAX_METRICS])
             for _ in range(steps):
                 points.popleft()
 
@@ -237,7 +237,7 @@ def _mlflow(run: TrackedRun) -> OpenTracker:
 def _accepted(name: str) -> str:
     """Returns a metric's name in a form that MLflow accepts. MLflow rejects the whole request if one name has a special
     character, or a path component that is empty, "." or ".."."""
-    parts = re.sub(r"[^\w\-. :/]", "_", name[:_MOST_CHARACTERS]).split("/")
+    parts = re.sub(r"[^\w\-. :/]", "_", name[:_MAX_CHARACTERS]).split("/")
     return "/".join(part for part in parts if part not in ("", ".", "..")) or "_"
 
 

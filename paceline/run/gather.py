@@ -15,11 +15,11 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from paceline.core.memory.reduce_buffer import Numbers
+from paceline.core.params.packing import Tensors, pack
+from paceline.core.params.serialization import deserialize, serialize
 from paceline.errors import ConfigError, UsageError, warning
-from paceline.memory.sum_area import Numbers
 from paceline.paces import MAX_WORKERS
-from paceline.params.packing import Tensors, pack
-from paceline.params.serialization import deserialize, serialize
 from paceline.run.sums import AddUp
 
 MAX_BYTES = 256_000_000  # of all workers in one call; the run's directory keeps every result

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from paceline.config import Job
-from paceline.engine.process.context import Context
+from paceline.core.process.context import Context
 from paceline.errors import warning
 from paceline.protocol import messages
 
@@ -28,7 +28,7 @@ def warn_in_run(options: Mapping[str, Any], context: Context) -> None:
     if ignored and context.rank == 0:
         what = f"the run ignores {' and '.join(ignored)} in paceline.init"
         why = "the script's options count only under torchrun"
-        context.channel.send(messages.Alarm(warning(what, why=why, fix=f"paceline run {_flags(ignored)}")))
+        context.channel.send(messages.UserNotice(warning(what, why=why, fix=f"paceline run {_flags(ignored)}")))
 
 
 def warn_alone(options: Mapping[str, Any], environment: Mapping[str, str]) -> None:

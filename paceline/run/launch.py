@@ -16,14 +16,14 @@ from types import FunctionType
 from typing import Any
 
 from paceline.config import Job
-from paceline.engine.process import context
-from paceline.engine.process.program import LaunchedFunction
+from paceline.core.process import context
+from paceline.core.process.entrypoint import LaunchedFunction
 from paceline.errors import ConfigError, ScriptError, UsageError
 from paceline.events import Output, Record, Started, Summary
 from paceline.paces import Pace, parse_pace
 from paceline.report.plots import gradient_plot, loss_plot
 from paceline.report.trackers import tracked
-from paceline.run.run_here import run_here
+from paceline.run.local_launch import run_here
 
 
 def launch(
@@ -118,7 +118,7 @@ class _Pickler(ForkingPickler):
                 f"{item.__qualname__} is defined in a notebook or interactive session, where workers cannot import it",
                 fix=f"pip install cloudpickle; or move {item.__qualname__} to a file and import it from there",
             )
-        if any(kind.__module__ == "paceline.embeddings.embedding_modules" for kind in type(item).__mro__):
+        if any(kind.__module__ == "paceline.extensions.embeddings.embedding_modules" for kind in type(item).__mro__):
             raise ConfigError(
                 "a paceline.Embedding cannot be sent to workers: its rows are in a file",
                 fix="create the model in the function that paceline.launch calls",

@@ -12,7 +12,7 @@ from typing import Any
 from torch import Tensor, optim
 from torch.utils._pytree import tree_map_only
 
-from paceline.params.table import is_window
+from paceline.core.params.flat_layout import is_window
 
 # Methods that wrapping replaces by attributes of the object.
 _PATCHED = ("step", "zero_grad", "train", "eval", "state_dict", "__getstate__")

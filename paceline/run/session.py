@@ -21,48 +21,48 @@ import torch
 from torch import nn, optim
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from paceline.columns.run_columns import build_columns, check_is_function
 from paceline.config_values import parse_layout
-from paceline.data.dealing import Dealing
-from paceline.data.loader import WrappedLoader
-from paceline.data.seeds import OwnSeeds
-from paceline.engine.advice.left_out import LeftOut
-from paceline.engine.advice.model_checks import OrderCheck, check_states
-from paceline.engine.advice.partial_sums import PartialSumCheck
-from paceline.engine.advice.plateaus import report_rates
-from paceline.engine.advice.same_results import give_same_results
-from paceline.engine.checkpoint.kept_values import Values
-from paceline.engine.exchange.average_buffers import AlikeBuffers, ModelBuffers
-from paceline.engine.process.context import Context
-from paceline.engine.process.script_trial import is_trial
-from paceline.engine.steps.place import script_place, tell_where_asked
-from paceline.engine.steps.watching import watch
-from paceline.engine.worker.local_seat import LocalSeat
-from paceline.engine.worker.worker import Worker
-from paceline.engine.worker.worker_sums import Summand, add_up
+from paceline.core.advice.deterministic_patches import give_same_results
+from paceline.core.advice.model_checks import OrderCheck, check_states
+from paceline.core.advice.partial_sums import PartialSumCheck
+from paceline.core.advice.plateau_scheduler_check import report_rates
+from paceline.core.advice.unwrapped_check import UnwrappedCheck
+from paceline.core.checkpoint.kept_values import Values
+from paceline.core.data.batch_sharder import BatchSharder
+from paceline.core.data.loader import WrappedLoader
+from paceline.core.data.seeds import OwnSeeds
+from paceline.core.exchange.average_buffers import AlikeBuffers, ModelBuffers
+from paceline.core.memory.channel import Closed
+from paceline.core.memory.reduce_buffer import Numbers
+from paceline.core.memory.run_state import AWAITS_ITS_STAGES, Aborted
+from paceline.core.params.flat_layout import is_remote, is_window
+from paceline.core.params.optimizers import stepping
+from paceline.core.process.context import Context
+from paceline.core.process.sandboxed_run import is_trial
+from paceline.core.steps.call_site import script_place, tell_where_asked
+from paceline.core.steps.model_hooks import watch
+from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.core.worker.scalar_allreduce import ReduceRequest, add_up
+from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, UsageError, warning
-from paceline.federated.privacy import protect
-from paceline.first_step.comparisons import comparisons
-from paceline.layouts.hosts.stage_scripts import Stages
-from paceline.memory.board import AWAITS_ITS_STAGES, Aborted
-from paceline.memory.channel import Closed
-from paceline.memory.sum_area import Numbers
+from paceline.extensions.columns.run_columns import build_columns, check_is_function
+from paceline.extensions.federated.privacy import protect
+from paceline.extensions.first_step.comparisons import comparisons
+from paceline.extensions.layouts.hosts.stage_runner import Stages
 from paceline.paces import Pace, Sync
-from paceline.params.optimizers import stepping
-from paceline.params.table import is_remote, is_window
-from paceline.run import schedules, weight_files
+from paceline.run import scheduler_patch, weight_files
+from paceline.run.embedding_setup import compare_own_tables, has_tables, tables_of
 from paceline.run.gather import ObjectCollectives
-from paceline.run.repeated_output import OutputAfterEnd, RepeatedOutput
-from paceline.run.row_tables import compare_own_tables, has_tables, tables_of
+from paceline.run.replay_output import OutputAfterEnd, RepeatedOutput
 from paceline.run.store import Store
 from paceline.run.sums import mean_of, sum_of
 from paceline.run.wrapping import WrappedOptimizer
 
 if TYPE_CHECKING:
-    from paceline.columns.columns_module import Columns
-    from paceline.columns.worker_parties import WorkerParties
-    from paceline.embeddings.servers.worker_tables import WorkerTables
-    from paceline.layouts.spread import SpreadModel
+    from paceline.extensions.columns.columns_module import Columns
+    from paceline.extensions.columns.party_clients import WorkerParties
+    from paceline.extensions.embeddings.servers.worker_tables import WorkerTables
+    from paceline.extensions.layouts.pipelined_model import PipelinedModel
 
 T = TypeVar("T")
 
@@ -75,11 +75,11 @@ class Run:
         neither if the script trains alone. ``stages``: this worker's pipeline stages, if torchrun or Ray started
         them."""
         self._context = context
-        seat = None if context is None else LocalSeat(context)
-        self.worker = elsewhere if seat is None else Worker(seat)  # None if the script trains alone
-        self._left_out = LeftOut(context)
+        runtime = None if context is None else LocalRuntime(context)
+        self.worker = elsewhere if runtime is None else Worker(runtime)  # None if the script trains alone
+        self._left_out = UnwrappedCheck(context)
         if self.worker is not None:
-            self.worker.seat.left_out = self._left_out
+            self.worker.runtime.left_out = self._left_out
         if context is not None:
             tell_where_asked(context)
         self._models: list[nn.Module] = []
@@ -92,7 +92,7 @@ class Run:
         # Each worker gets a seed of its own, except with ``--batches-per-step``, which seeds the RNG per batch.
         self._seeds = OwnSeeds(0 if self.worker and self.worker.job.batches_per_step else self._rank)
         self._stages = stages
-        if self.worker is not None and self.worker.seat.variable_calls.restart:
+        if self.worker is not None and self.worker.runtime.variable_calls.restart:
             RepeatedOutput(self._is_silenced, self._tell)
         self._output_after_end = OutputAfterEnd(self._tell)
         if self.worker is not None:
@@ -102,11 +102,11 @@ class Run:
         self._tables: WorkerTables | None = None  # None until an optimizer with an Embedding is wrapped
         self._loaders = weakref.WeakSet[Any]()  # the batch iterators behind the wrapped loaders
         if context is not None and context.job.parties:
-            from paceline.columns.worker_parties import WorkerParties
+            from paceline.extensions.columns.party_clients import WorkerParties
 
-            assert seat is not None
+            assert runtime is not None
             assert self.worker is not None
-            self._parties = WorkerParties(context, seat, self.worker, self._tell)
+            self._parties = WorkerParties(context, runtime, self.worker, self._tell)
 
     @property
     def rank(self) -> int:
@@ -119,7 +119,7 @@ class Run:
         """The run's target number of workers, which includes workers that are currently lost. ``paceline scale``
         changes it."""
         self._left_out.asked_number = True
-        return self.worker.seat.num_workers if self.worker else 1
+        return self.worker.runtime.num_workers if self.worker else 1
 
     @property
     def _rank(self) -> int:
@@ -130,10 +130,10 @@ class Run:
         """True on the one worker that should print and save: worker 0, or the next worker if worker 0 is permanently
         lost. False while a restarted worker repeats finished epochs to catch up, but not before its loop. False on all
         workers during the trial run of ``paceline plan``."""
-        is_first = self.worker is None or self.worker.seat.is_first
+        is_first = self.worker is None or self.worker.runtime.is_main
         return (
             is_first
-            and not (self.worker and self.worker.loops.has_trained and self.worker.seat.is_behind)
+            and not (self.worker and self.worker.loops.has_trained and self.worker.runtime.is_replaying)
             and not is_trial()
         )
 
@@ -143,7 +143,7 @@ class Run:
         if self.worker is None:
             return 0
         self.worker.setup.has_read_step = True
-        return self.worker.seat.step_number
+        return self.worker.runtime.step_number
 
     @property
     def stepped(self) -> bool:
@@ -155,7 +155,7 @@ class Run:
     def finished(self) -> bool:
         """True once training is over: ``--steps``, ``--epochs`` or ``--until-loss`` is reached, or Ctrl-C was pressed.
         Later optimizer steps have no effect, so the script can leave its loop: ``if run.finished: break``."""
-        return self.worker.seat.over if self.worker else False
+        return self.worker.runtime.finished if self.worker else False
 
     @property
     def pace(self) -> Pace:
@@ -165,7 +165,7 @@ class Run:
     def directory(self) -> Path:
         """The run's directory, for plots and other files. If the script runs alone, it is created on first use."""
         if self.worker is not None:
-            return self.worker.seat.directory
+            return self.worker.runtime.directory
         if self._directory is None:
             name = Path(sys.argv[0]).stem or "python"
             self._directory = Path("runs") / f"{time.strftime('%Y%m%d-%H%M%S')}-{name}-alone"
@@ -187,11 +187,11 @@ class Run:
             )
         if self.worker is None:
             return objects[0] if len(objects) == 1 else objects
-        protect(objects, self.worker.seat.num_workers)
+        protect(objects, self.worker.runtime.num_workers)
         self._take_models([item for item in objects if isinstance(item, nn.Module)])
-        self.worker.knows(self._models)
+        self.worker.register_models(self._models)
         if self._stages is not None:
-            self._stages.wrap(objects, self.worker.seat, self._tell)
+            self._stages.wrap(objects, self.worker.runtime, self._tell)
         for item in objects:
             if isinstance(item, optim.Optimizer):
                 self._when_known(item, self._wrap_optimizer)
@@ -203,11 +203,11 @@ class Run:
             self._has_wrapped = True
             give_same_results(self.worker.job.seed)
             if self._context is not None:
-                report_rates(self._context, self.worker.seat)
+                report_rates(self._context, self.worker.runtime)
             self._order_check = OrderCheck(self._tell)
         for item in objects:
             if isinstance(item, LRScheduler):
-                schedules.keep_last_rate(item, self.worker)
+                scheduler_patch.keep_last_rate(item, self.worker)
             if isinstance(item, LRScheduler | ReduceLROnPlateau):
                 self.worker.keep_if_possible(item)
         wrapped = tuple(self._wrap_loader(item, count) for item in objects)
@@ -244,7 +244,7 @@ class Run:
 
         After ``kept = run.keep(best=0.0)``, read and set ``kept.best``. Objects need ``state_dict`` and
         ``load_state_dict``. Wrapped objects are always saved. Raises ConfigError."""
-        return Values(**values) if self.worker is None else self.worker.seat.keeper.keep(objects, values)
+        return Values(**values) if self.worker is None else self.worker.runtime.keeper.keep(objects, values)
 
     def barrier(self) -> None:
         """Blocks until every worker has called it. All workers must call ``barrier`` and ``wrap`` in the same order."""
@@ -291,12 +291,12 @@ class Run:
         """
         if self.worker is not None:
             numbers = {name: _number(name, value) for name, value in values.items()}
-            self.worker.seat.log(None if loss is None else _number("loss", loss), numbers)
+            self.worker.runtime.log(None if loss is None else _number("loss", loss), numbers)
 
     def _is_repeating(self) -> bool:
         """True while a restarted or resumed script re-runs its loop over already finished epochs, to catch up. False
         until the script first iterates over a wrapped loader."""
-        return self.worker is not None and self.worker.loops.has_begun and self.worker.seat.is_behind
+        return self.worker is not None and self.worker.loops.has_begun and self.worker.runtime.is_replaying
 
     def _is_silenced(self) -> bool:
         return self._is_repeating() or (self.worker is not None and self.worker.loops.is_muted)
@@ -308,8 +308,10 @@ class Run:
         if self.worker is None:
             return own
         line, where = script_place()
-        summand = Summand(line << 30 ^ crc32(call.encode()), f"{call} at {where}", own, self._is_training())
-        return add_up(summand, self.worker.meet)
+        reduce_request = ReduceRequest(
+            line << 30 ^ crc32(call.encode()), f"{call} at {where}", own, self._is_training()
+        )
+        return add_up(reduce_request, self.worker.meet)
 
     def _object_collectives(self) -> ObjectCollectives:
         return ObjectCollectives(self._rank, None if self.worker is None else self._add_up, self._tell)
@@ -323,7 +325,7 @@ class Run:
                 weight_files.begin(Path(job.begin_with), model, len(self._models))
             self._models.append(model)
         if job.leave is not None:
-            self.worker.seat.leaves(weight_files.FinalWeightsFile(Path(job.leave), self._models))
+            self.worker.runtime.set_output_file(weight_files.FinalWeightsFile(Path(job.leave), self._models))
 
     def _when_known(self, item: T, wrap: Callable[[T], None]) -> None:
         """Calls ``wrap(item)`` now, unless parameters of ``item`` may move to pipeline stages on other hosts. In that
@@ -339,14 +341,14 @@ class Run:
             return
         self._wrapped.add(id(optimizer))
         begins = []
-        for index, inner in enumerate(stepping(optimizer), len(self.worker.exchanges)):
+        for index, inner in enumerate(stepping(optimizer), len(self.worker.dist_optimizers)):
             if has_tables(inner):
                 self._tables = self._tables or tables_of(self.worker)
                 begins.append(self._tables.wrap(inner, index, self._models))
             elif self._parties is not None:
                 begins.append(self._parties.wrap(inner, index, self._models))
         wrapped = WrappedOptimizer(optimizer, self.worker, self._models, self._stepped)
-        self._copied |= {id(parameter): parameter for parameter in wrapped.exchange.parameters}
+        self._copied |= {id(parameter): parameter for parameter in wrapped.dist_optimizer.parameters}
         for begin in begins:
             begin()
         self._read_rows_early()
@@ -373,11 +375,11 @@ class Run:
         tensors = [one for one in tensors if not is_window(one[1])]
         fresh = {id(tensor): (name, tensor) for name, tensor in tensors if id(tensor) not in self._copied}
         if fresh:
-            self.worker.collectives.copy_from_first(list(fresh.values()))
+            self.worker.collectives.broadcast(list(fresh.values()))
             self._copied |= {key: tensor for key, (_, tensor) in fresh.items()}
         compare_own_tables(model, self.worker)
         named = [(name, buffer) for name, buffer in model.named_buffers() if id(buffer) in fresh]
-        self.worker.seat.keeper.add_buffers(ModelBuffers(model, named))
+        self.worker.runtime.keeper.add_buffers(ModelBuffers(model, named))
         if named and (self.worker.job.places > 1 or self.worker.job.batches_per_step):
             buffers = AlikeBuffers(model, named)
             self.worker.collectives.average_buffers(buffers)
@@ -386,7 +388,7 @@ class Run:
         self._left_out.wrapped(model)
         worker, job = self.worker, self.worker.job
         has_all_in_turn = job.assign == "block" or job.data == "own" or job.split_batches
-        if worker.seat.num_workers > 1 and not has_all_in_turn:
+        if worker.runtime.num_workers > 1 and not has_all_in_turn:
             check_states(model, lambda: worker.loops.batches, self._tell)
         if self._context is not None and self._stages is None:
             self._spread(model, self._context)
@@ -394,12 +396,12 @@ class Run:
     def _spread(self, model: nn.Module, context: Context) -> None:
         stages, parts = parse_layout(context.job.layout)
         if stages > 1:
-            from paceline.layouts.device_stages import DeviceStages, devices_for
-            from paceline.layouts.spread import spread
+            from paceline.extensions.layouts.device_stages import DeviceStages, devices_for
+            from paceline.extensions.layouts.pipelined_model import spread
 
-            waiting = partial(context.board.waiting, AWAITS_ITS_STAGES)
+            waiting = partial(context.run_state.waiting, AWAITS_ITS_STAGES)
             if devices := devices_for(model, stages):
-                layout: SpreadModel = DeviceStages(model, devices, parts, self._tell, self._moved, waiting)
+                layout: PipelinedModel = DeviceStages(model, devices, parts, self._tell, self._moved, waiting)
             else:
                 layout = spread(model, stages, parts, self._tell, waiting)
             atexit.register(self._report_layout, layout)
@@ -407,10 +409,10 @@ class Run:
     def _moved(self) -> None:
         """Called when parameters have been moved to other GPUs."""
         assert self.worker is not None
-        for exchange in self.worker.exchanges:
-            exchange.replica.moved()
+        for dist_optimizer in self.worker.dist_optimizers:
+            dist_optimizer.replica.moved()
 
-    def _report_layout(self, layout: SpreadModel) -> None:
+    def _report_layout(self, layout: PipelinedModel) -> None:
         """Shows the peak memory of worker 0 and its pipeline stages. Warns if the script never used the stages."""
         with contextlib.suppress(Aborted, Closed):
             if self.step and not layout.was_tried:
@@ -426,31 +428,31 @@ class Run:
         """Shows a message to the user if this is worker 0. ``kind``: the message's category, as in
         ``events.Notice``."""
         if self.worker is not None and self._rank == 0:
-            self.worker.seat.tell(text, kind)
+            self.worker.runtime.show_notice(text, kind)
 
-    def _before_pass(self, dealing: Dealing) -> Iterator[Any] | None:
+    def _before_pass(self, sharder: BatchSharder) -> Iterator[Any] | None:
         """Runs before each iteration over a wrapped loader. May fork a copy of this process to check that distributed
         training is correct. Returns the batches to train on in that copy, and None in the worker itself."""
         assert self.worker is not None
         self.worker.setup.before_loop()
         self._seeds.draw()
         self._output_after_end.before_epoch(has_training_ended=self.finished)
-        is_divided = self.worker.seat.num_workers > 1 and self.worker.job.data != "own"
+        is_divided = self.worker.runtime.num_workers > 1 and self.worker.job.data != "own"
         if self._rank == 0 and is_divided and self._is_training() and not self._left_out.asked_number:
-            self._partial_sums.before_epoch(dealing)
-        given = (compare(dealing) for compare in self._comparisons)
+            self._partial_sums.before_epoch(sharder)
+        given = (compare(sharder) for compare in self._comparisons)
         return next((batches for batches in given if batches is not None), None)
 
     def _wrap_loader(self, item: Any, count: Callable[[Any], int] | None) -> Any:
         assert self.worker is not None
         if isinstance(item, nn.Module | optim.Optimizer | LRScheduler | ReduceLROnPlateau | WrappedLoader):
             return item
-        self._left_out.wraps_loader(self.worker.exchanges)
+        self._left_out.wraps_loader(self.worker.dist_optimizers)
         loader = self.worker.share_loader(item, count)
         getattr(loader, "_paceline", loader).before_pass = self._before_pass
         if self._parties is not None:
             loader._paceline.seen = self._parties.see
-        elif self._rank == 0 and self.worker.seat.num_workers > 1 and isinstance(item, range):
+        elif self._rank == 0 and self.worker.runtime.num_workers > 1 and isinstance(item, range):
             loader._paceline.seen = self._order_check
         if hasattr(loader, "_paceline"):
             self._loaders.add(loader._paceline)

@@ -12,10 +12,10 @@ from functools import partial
 import torch
 from torch import nn, optim
 
-from paceline.engine.worker.seat import SharedTensors
-from paceline.engine.worker.worker import Worker
+from paceline.core.params.sparse_gradients import check
+from paceline.core.worker.runtime import SharedTensors
+from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, UsageError
-from paceline.params.rows import check
 
 MakeOptimizer = Callable[[Iterable[nn.Parameter]], optim.Optimizer]
 
@@ -43,10 +43,10 @@ class Store:
         # Adding a value equals a step of SGD with learning rate 1 and the negated value as gradient.
         self._sign = -1 if optimizer is None else 1
         self._optimizer = (optimizer or partial(optim.SGD, lr=1.0))(self._own.values())
-        self._exchange: SharedTensors | None = None
+        self._dist_optimizer: SharedTensors | None = None
         if worker is not None:
             names = {id(parameter): name for name, parameter in self._own.items()}
-            self._exchange = worker.collectives.add_store(self._optimizer, names)
+            self._dist_optimizer = worker.collectives.add_store(self._optimizer, names)
         self._pushed = 0
 
     @property
@@ -69,18 +69,18 @@ class Store:
             self._check(name, value)
         for name, parameter in self._own.items():
             parameter.grad = (self._sign * values[name].detach()).to(parameter) if name in values else None
-        if self._exchange is None:
+        if self._dist_optimizer is None:
             self._optimizer.step()
         else:
-            self._exchange.push()
+            self._dist_optimizer.push()
         self._pushed += 1
         return self._pushed
 
     def pull(self, name: str) -> torch.Tensor:
         """Blocks until all earlier pushes of all workers are applied, then returns a copy of the tensor."""
         parameter = self._parameter(name)
-        if self._exchange is not None:
-            self._exchange.pull(self.names.index(name))
+        if self._dist_optimizer is not None:
+            self._dist_optimizer.pull(self.names.index(name))
         return parameter.detach().clone()
 
     def wait(self, handle: int | None = None) -> None:
@@ -90,8 +90,8 @@ class Store:
             raise UsageError(
                 f"wait got handle {handle}; {self._pushed} pushes were made, so it must be 1 to {self._pushed}"
             )
-        if self._exchange is not None and (handle is None or handle == self._pushed):
-            self._exchange.await_applied()
+        if self._dist_optimizer is not None and (handle is None or handle == self._pushed):
+            self._dist_optimizer.await_applied()
 
     def _check(self, name: str, value: torch.Tensor) -> None:
         parameter, what = self._parameter(name), f"push of {name}"

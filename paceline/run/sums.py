@@ -12,8 +12,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from paceline.core.memory.reduce_buffer import Numbers
 from paceline.errors import UsageError
-from paceline.memory.sum_area import Numbers
 
 Flat: TypeAlias = "npt.NDArray[np.int64] | npt.NDArray[np.float64]"
 # An all-reduce function: takes this worker's numbers and a description of the call, and returns the sums.

@@ -13,12 +13,12 @@ from safetensors.torch import load_file, save_file
 from torch import nn, optim
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
+from paceline.core.params.flat_layout import is_window
 from paceline.errors import ConfigError
 from paceline.events import Record, Summary
 from paceline.paces import Pace
-from paceline.params.table import is_window
+from paceline.run.initialization import init
 from paceline.run.launch import launch
-from paceline.run.roles import init
 
 Loss = Callable[[Any, Any], torch.Tensor]
 _MODEL = "model.safetensors"

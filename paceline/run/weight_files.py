@@ -17,12 +17,12 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from paceline.engine.checkpoint.final_weights import write_weights
-from paceline.engine.checkpoint.saved_scalings import as_notes
-from paceline.engine.process import table_scalings
+from paceline.core.checkpoint.final_weights import write_weights
+from paceline.core.checkpoint.saved_scalings import as_notes
+from paceline.core.params.flat_layout import is_remote, is_window
+from paceline.core.process import table_scalings
 from paceline.errors import ConfigError
 from paceline.network.tensor_bytes import for_file
-from paceline.params.table import is_remote, is_window
 
 T = TypeVar("T")
 

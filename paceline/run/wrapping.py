@@ -10,17 +10,17 @@ from typing import Any
 import torch
 from torch import nn, optim
 
-from paceline.engine.advice.gradient_norms import GradientNorms
-from paceline.engine.advice.rising_rate import RisingRate
-from paceline.engine.exchange.exchange import Exchange
-from paceline.engine.exchange.script_optimizer import ScriptOptimizer
-from paceline.engine.steps import scaling
-from paceline.engine.worker.worker import Worker
-from paceline.params import together
-from paceline.params.optimizers import stepping
-from paceline.params.rows import parameters_with_rows
-from paceline.params.table import is_frozen, names_of
-from paceline.run import schedules
+from paceline.core.advice.gradient_norms import GradientNorms
+from paceline.core.advice.lr_range_test import RisingRate
+from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
+from paceline.core.params import unsharded_step
+from paceline.core.params.flat_layout import is_frozen, names_of
+from paceline.core.params.optimizers import stepping
+from paceline.core.params.sparse_gradients import parameters_with_rows
+from paceline.core.steps import grad_scaler
+from paceline.core.worker.worker import Worker
+from paceline.run import scheduler_patch
 from paceline.run.pickling import pickle_with_state, pickle_without_patches
 
 
@@ -56,43 +56,43 @@ class WrappedOptimizer:
         """Blocks until every worker has wrapped its optimizer. Calls ``stepped`` after each applied gradient."""
         outer, (optimizer, *others) = optimizer, stepping(optimizer)
         self._optimizer, self._worker, self._models, self._stepped = optimizer, worker, models, stepped
-        self._own_step, self._index = optimizer.step, len(worker.exchanges)
-        self.exchange = self._share()
+        self._own_step, self._index = optimizer.step, len(worker.dist_optimizers)
+        self.dist_optimizer = self._share()
         self._norms = GradientNorms(worker.job.watch_gradients)
         self._rising = RisingRate()
         self._replace_step()
         self._replace_zero_grad(optimizer)
-        scaling.register(optimizer, worker, self._index)
-        schedules.keep_last_rate_of_one_cycle(optimizer)
-        if self.exchange.spec.together and self.exchange.steps_by is None:
+        grad_scaler.register(optimizer, worker, self._index)
+        scheduler_patch.keep_last_rate_of_one_cycle(optimizer)
+        if self.dist_optimizer.spec.together and self.dist_optimizer.steps_by is None:
             self._show_state()
         optimizer.register_load_state_dict_post_hook(lambda _: self._share_state())
         pickle_with_state(optimizer)
         if outer is not optimizer:
             pickle_without_patches(outer)
             self._replace_zero_grad(outer)
-            scaling.register(outer, worker, self._index)
+            grad_scaler.register(outer, worker, self._index)
             if hasattr(outer, "_optimizer_original_step_method"):  # accelerate has stored the old ``step``: update it
                 outer.__setstate__({})
         for other in others:
             WrappedOptimizer(other, worker, models, stepped)
 
-    def _share(self, replaces: int | None = None) -> ScriptOptimizer:
+    def _share(self, replaces: int | None = None) -> DistOptimizerBase:
         """Shares the optimizer's parameters with the other workers. All workers must make this call at the same line of
         the script. ``replaces``: the optimizer's index among the wrapped optimizers, if its parameters were shared
         before."""
         optimizer, worker, models = self._optimizer, self._worker, self._models
         everything = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         names, with_rows = names_of(everything, models), parameters_with_rows(models)
-        exchange = worker.add_exchange(optimizer, names, with_rows, replaces=replaces)
-        trained = {id(parameter) for parameter in exchange.parameters}
+        dist_optimizer = worker.register_optimizer(optimizer, names, with_rows, replaces=replaces)
+        trained = {id(parameter) for parameter in dist_optimizer.parameters}
         self._frozen = [parameter for parameter in everything if id(parameter) not in trained]
         self._given = [id(parameter) for parameter in everything]
-        if exchange.steps_by is not None:
-            exchange.steps_by.own_step = self._own_step
-        self._notices_clearing = exchange.steps_by is None and not exchange.spec.together
+        if dist_optimizer.steps_by is not None:
+            dist_optimizer.steps_by.own_step = self._own_step
+        self._notices_clearing = dist_optimizer.steps_by is None and not dist_optimizer.spec.together
         self._watch_state()
-        return exchange
+        return dist_optimizer
 
     def _watch_state(self) -> None:
         if self._notices_clearing:
@@ -101,32 +101,32 @@ class WrappedOptimizer:
     def _share_state(self) -> None:
         """Sends the state that the script has loaded into its optimizer, or has cleared, to all workers."""
         self._worker.follower.loaded_state(self._index)
-        self._worker.seat.loaded_state(self._index)
+        self._worker.runtime.loaded_state(self._index)
         self._watch_state()
 
     def _share_cleared_state(self) -> None:
         state = self._optimizer.state
         is_cleared = self._notices_clearing and (not isinstance(state, _State) or state.is_cleared)
-        if is_cleared and not self._worker.seat.over:
+        if is_cleared and not self._worker.runtime.finished:
             self._share_state()
 
     def _share_new(self) -> None:
         given = [id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]]
-        if (given != self._given or not all(map(is_frozen, self._frozen))) and not self._worker.seat.over:
+        if (given != self._given or not all(map(is_frozen, self._frozen))) and not self._worker.runtime.finished:
             # Called for its side effect: copies the optimizer state out of the old shared memory.
             self._optimizer.state_dict()
-            self.exchange.retire()
-            if (left_out := self._worker.seat.left_out) is not None:
-                left_out.were_wrapped += self.exchange.parameters
-            self.exchange = self._share(replaces=self._index)
+            self.dist_optimizer.retire()
+            if (left_out := self._worker.runtime.left_out) is not None:
+                left_out.were_wrapped += self.dist_optimizer.parameters
+            self.dist_optimizer = self._share(replaces=self._index)
 
     def _exchange(self) -> None:
-        self._rising.set(self._optimizer, self._worker.seat.step_number)
-        norms = self._norms.measured(self._worker.seat.step_number, self.exchange)
-        if self._worker.exchange(self._index):
+        self._rising.set(self._optimizer, self._worker.runtime.step_number)
+        norms = self._norms.measured(self._worker.runtime.step_number, self.dist_optimizer)
+        if self._worker.dist_optimizer(self._index):
             self._stepped(self._optimizer)
             if norms:
-                self._worker.seat.log(None, norms)
+                self._worker.runtime.log(None, norms)
 
     def _replace_step(self) -> None:
         optimizer = self._optimizer
@@ -142,14 +142,14 @@ class WrappedOptimizer:
             self._share_cleared_state()
             optimizer._opt_called = True  # type: ignore[attr-defined]  # else LR schedulers warn of a missing step
             # Here ``_exchange`` calls the original ``step``, which runs the step hooks itself.
-            if self.exchange.steps_by is not None:
+            if self.dist_optimizer.steps_by is not None:
                 self._exchange()
                 return loss
             for hook in list(optimizer._optimizer_step_pre_hooks.values()):
                 hook(optimizer, (), {})
             self._exchange()
             if not self._worker.stepped:
-                schedules.hold_within_steps(self._worker)
+                scheduler_patch.hold_within_steps(self._worker)
                 return loss
             self._copy_to_param_groups()
             for hook in list(optimizer._optimizer_step_post_hooks.values()):
@@ -165,11 +165,11 @@ class WrappedOptimizer:
         optimizer = self._optimizer
 
         def save(_: Any, saved: dict[str, Any]) -> None:
-            together.sort_out(saved["param_groups"], saved["state"], into_groups=True)
+            unsharded_step.sort_out(saved["param_groups"], saved["state"], into_groups=True)
 
         def load(_: Any) -> None:
-            states = [optimizer.state.get(parameter, {}) for parameter in self.exchange.parameters]
-            together.forget_numbers(states, self.exchange.spec.state)
+            states = [optimizer.state.get(parameter, {}) for parameter in self.dist_optimizer.parameters]
+            unsharded_step.forget_numbers(states, self.dist_optimizer.spec.state)
 
         optimizer.register_state_dict_post_hook(save)
         optimizer.register_load_state_dict_post_hook(load)
@@ -180,11 +180,15 @@ class WrappedOptimizer:
     def _copy_to_param_groups(self) -> None:
         """Copies hyperparameters that the optimizer step itself has changed, such as Prodigy's ``d``, from shared
         memory to the ``param_groups`` of the script's optimizer."""
-        exchange = self.exchange
-        if exchange.spec.together and isinstance(exchange, Exchange) and exchange.in_rounds is not None:
-            places = together.kept_with(exchange.spec.state)
-            states = {exchange.parameters[place]: exchange.memory.state.view(place) for place in places}
-            together.show_numbers(self._optimizer.param_groups, states)
+        dist_optimizer = self.dist_optimizer
+        if (
+            dist_optimizer.spec.together
+            and isinstance(dist_optimizer, DistOptimizer)
+            and dist_optimizer.step_synchronizer is not None
+        ):
+            places = unsharded_step.kept_with(dist_optimizer.spec.state)
+            states = {dist_optimizer.parameters[place]: dist_optimizer.memory.state.view(place) for place in places}
+            unsharded_step.show_numbers(self._optimizer.param_groups, states)
 
     def _replace_zero_grad(self, optimizer: optim.Optimizer) -> None:
         """Patches ``optimizer.zero_grad()`` to also reset the worker's count of the samples in the accumulated
@@ -205,7 +209,7 @@ def _with_state(optimizer: optim.Optimizer, method: Callable[[], Any]) -> Callab
     @wraps(method)
     def call() -> Any:
         optimizer.state_dict()  # fills ``optimizer.state`` from shared memory
-        together.sort_out(optimizer.param_groups, optimizer.state)
+        unsharded_step.sort_out(optimizer.param_groups, optimizer.state)
         try:
             return method()
         finally:

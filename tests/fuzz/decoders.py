@@ -23,9 +23,9 @@ import msgspec
 import numpy as np
 import torch
 
-from paceline.engine.checkpoint import checkpoints, safetensors
-from paceline.memory import batch_bytes
-from paceline.network import greeting, wire
+from paceline.core.checkpoint import checkpoints, safetensors
+from paceline.core.memory import batch_bytes
+from paceline.network import handshake, wire
 from paceline.protocol import frame, messages
 from paceline.protocol.hosts.link_session import Hello, Peer, Refused, Welcome
 from tests.fuzz import row_messages, server_messages, worker_messages
@@ -55,10 +55,10 @@ def targets() -> dict[str, Target]:
         "frame": Target([*frames, b"".join(frames)], _feed_frames, (frame.FrameError,)),
         "wire": Target(_wire_samples(), _feed_wire, (frame.FrameError, EOFError), _mend_wire),
         "greeting": Target(
-            _greeting_samples(), _feed_greeting, (frame.FrameError, greeting.OtherVersion, EOFError), _mend_greeting
+            _handshake_samples(), _feed_handshake, (frame.FrameError, handshake.OtherVersion, EOFError), _mend_handshake
         ),
         "batch": Target(_batch_samples(), lambda data: batch_bytes.decode(bytearray(data)), (ValueError,)),
-        "safetensors": Target(_safetensors_samples(), _feed_safetensors, (safetensors.Unusable,)),
+        "safetensors": Target(_safetensors_samples(), _feed_safetensors, (safetensors.InvalidFileError,)),
         "reducers": Target(
             worker_messages.by_reducers(worker_messages.REDUCERS),
             worker_messages.HeardByReducers(),
@@ -101,7 +101,7 @@ def targets() -> dict[str, Target]:
         "row answers": Target(
             row_messages.answers(), row_messages.feed_client, row_messages.REFUSES, twist=worker_messages.twisted
         ),
-        "manifest": Target(_manifest_samples(), checkpoints._unseal, (safetensors.Unusable,), _mend_manifest),
+        "manifest": Target(_manifest_samples(), checkpoints._unseal, (safetensors.InvalidFileError,), _mend_manifest),
     }
 
 
@@ -242,27 +242,27 @@ def _mend_wire(data: bytearray) -> None:
         data[end : wire.HEADER_BYTES] = zlib.crc32(data[:end]).to_bytes(4, "little")
 
 
-def _feed_greeting(data: bytes) -> None:
-    head, body = data[: greeting.PREAMBLE_BYTES], data[greeting.PREAMBLE_BYTES :]
-    if len(head) == greeting.PREAMBLE_BYTES and len(body) >= (size := greeting.body_bytes(head)):
-        assert size <= greeting.MAX_BYTES
-        greeting.decode(head, body[:size])
+def _feed_handshake(data: bytes) -> None:
+    head, body = data[: handshake.PREAMBLE_BYTES], data[handshake.PREAMBLE_BYTES :]
+    if len(head) == handshake.PREAMBLE_BYTES and len(body) >= (size := handshake.body_bytes(head)):
+        assert size <= handshake.MAX_BYTES
+        handshake.decode(head, body[:size])
 
 
-def _greeting_samples() -> list[bytes]:
+def _handshake_samples() -> list[bytes]:
     peer = Peer(3, "exchange", 1)
     said = [
         Hello("20261121-train", peer, b"s" * 16, 4, 1, 812, True),
         Welcome(peer, 77),
         Refused("it belongs to another job"),
     ]
-    return [greeting.encode(greeting_) for greeting_ in said]
+    return [handshake.encode(handshake_) for handshake_ in said]
 
 
-def _mend_greeting(data: bytearray) -> None:
-    if len(data) >= greeting.PREAMBLE_BYTES:
+def _mend_handshake(data: bytearray) -> None:
+    if len(data) >= handshake.PREAMBLE_BYTES:
         length = int.from_bytes(data[8:12], "little")
-        body = data[greeting.PREAMBLE_BYTES : greeting.PREAMBLE_BYTES + length]
+        body = data[handshake.PREAMBLE_BYTES : handshake.PREAMBLE_BYTES + length]
         data[12:16] = zlib.crc32(body, zlib.crc32(data[:12])).to_bytes(4, "little")
 
 

@@ -11,14 +11,14 @@ from pathlib import Path
 import msgspec
 import torch
 
-from paceline.embeddings.servers import row_client
-from paceline.embeddings.servers import row_messages as said
-from paceline.embeddings.servers.row_arrays import bytes_of
-from paceline.embeddings.servers.row_server import RowServer
-from paceline.embeddings.servers.served_rows import FetchedRows, _fetch
-from paceline.embeddings.table_spec import TableSpec
+from paceline.core.params import optimizers
 from paceline.errors import PacelineError
-from paceline.params import optimizers
+from paceline.extensions.embeddings.servers import embedding_client
+from paceline.extensions.embeddings.servers import embedding_messages as said
+from paceline.extensions.embeddings.servers.embedding_server import RowServer
+from paceline.extensions.embeddings.servers.remote_rows import FetchedRows, _fetch
+from paceline.extensions.embeddings.servers.tensor_encoding import bytes_of
+from paceline.extensions.embeddings.table_spec import TableSpec
 from paceline.protocol.applied_steps import AppliedStep, RecentSteps
 from paceline.protocol.frame import FrameError
 from tests.fuzz import worker_messages
@@ -41,7 +41,7 @@ def gradient(worker: int, value: float, *, slot: int = said.FOR_STEP, deaths: in
 
 
 def _answers_to(asked: Sequence[bytes]) -> list[bytes]:
-    with tempfile.TemporaryDirectory() as folder, closing(RowServer(0, Path(folder))) as server:
+    with tempfile.TemporaryDirectory() as directory, closing(RowServer(0, Path(directory))) as server:
         own: dict = {}
         try:
             return [server.answer(bytearray(one), own) for one in asked]
@@ -86,7 +86,7 @@ def answers() -> list[bytes]:
     return [_conversation(_answers_to(_ask([*_READS, *_SNAPSHOT]))[-5:])]
 
 
-class _Replayed(row_client.RowClient):
+class _Replayed(embedding_client.RowClient):
     """A client whose socket is a list of answers."""
 
     def __init__(self, given: Sequence[bytes]) -> None:

@@ -13,31 +13,31 @@ import msgspec
 import torch
 from torch import nn, optim
 
-from paceline.codecs.codec import make
 from paceline.config import Job
-from paceline.engine.exchange.server import Served
-from paceline.engine.exchange.spec import describe
+from paceline.core.exchange.parameter_server import ServerShard
+from paceline.core.exchange.spec import describe
+from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec, size_bytes
+from paceline.core.params.state import StatePlan
 from paceline.errors import HostError
 from paceline.hosts.allreduce.mirror import expect_values
+from paceline.hosts.codecs.codec import make
 from paceline.hosts.servers import spec_checks
 from paceline.hosts.servers.remote_server import RemoteServer, Stopped
 from paceline.hosts.servers.remote_server_proxy import ROLE, _Proxy, _ServedRemotely
-from paceline.hosts.servers.server_exchange import ServerExchange
-from paceline.hosts.servers.server_links import ServerLinks, Spread
-from paceline.memory.slots import ExchangeMemory, Spec, size_bytes
+from paceline.hosts.servers.server_links import ServerLinks, ShardedPushPull
+from paceline.hosts.servers.server_optimizer import ServerOptimizer
 from paceline.network import wire
-from paceline.network.link_ends import LinkClosed, LinkEnded, PeerConnected, Received
-from paceline.network.mail import Mail
+from paceline.network.link_events import LinkClosed, LinkEnded, PeerConnected, Received
+from paceline.network.tensor_inbox import TensorInbox
 from paceline.paces import Async, Sync
-from paceline.params.state import StatePlan
 from paceline.protocol import messages
-from paceline.protocol.hosts import mirrors, remote_messages, server_ranges
+from paceline.protocol.hosts import mirror_messages, remote_messages, server_ranges
 from paceline.protocol.hosts.link_session import Peer
 from tests.fuzz.worker_messages import REFUSES as _REFUSES
 from tests.fuzz.worker_messages import Saying, _encode, _lay, _read, _twisted
 
 _SERVER, _WORKERS = 1, 2
-_MOST_BYTES = 2**22  # of an exchange: one may be larger, but not here
+_MAX_BYTES = 2**22  # of an exchange: one may be larger, but not here
 # Who says it: to a server the coordinator, workers 0 and 1 (1 and 2 here), and one that is none; to a proxy its server,
 # and another; to a worker.
 COORDINATOR, WORKER, STRANGER, PROXY, AT_WORKER = 0, 0, 99, 100, 110
@@ -50,7 +50,7 @@ class Raised(Exception):
 REFUSES = (*_REFUSES, HostError, Stopped, LinkEnded, Raised)
 
 
-def spec(*, log: bool) -> Spec:
+def spec(*, log: bool) -> OptimizerSpec:
     weight = nn.Parameter(torch.zeros(16, 18))
     table = nn.Parameter(torch.zeros(96, 2, dtype=torch.float64))
     job = Job(name="fuzz", workers=_WORKERS, servers=2, pace=Async() if log else Sync())
@@ -65,8 +65,8 @@ SPECS = {msgspec.msgpack.encode(one): one for one in (ROUNDS, LOG)}
 _STATE_BYTES = StatePlan(ROUNDS.table, ROUNDS.state, ROUNDS.blocks).size_bytes
 _MASK = b"\1\1"
 _SETTINGS = ROUNDS.settings
-_FOLLOW = mirrors.Follow(1, 0, [(0, 2.0, 1.0, _MASK), (1, -1.0, 1.0, b"")], _SETTINGS)
-_BOTH = mirrors.Follow(2, 0, [(0, 2.0, 1.0, _MASK), (1, 1.0, 0.5, _MASK)], _SETTINGS)
+_FOLLOW = mirror_messages.ApplyStep(1, 0, [(0, 2.0, 1.0, _MASK), (1, -1.0, 1.0, b"")], _SETTINGS)
+_BOTH = mirror_messages.ApplyStep(2, 0, [(0, 2.0, 1.0, _MASK), (1, 1.0, 0.5, _MASK)], _SETTINGS)
 _NUMBERS = torch.tensor([5, 40, 95]).numpy().tobytes()
 
 
@@ -253,7 +253,7 @@ class _Server:
         server = self._server = RemoteServer.__new__(RemoteServer)
         self._coordinator: Any = _Link(Peer(_SERVER, "proxy"))
         server._server, server._coordinator, server._events = _SERVER, self._coordinator, queue.SimpleQueue()
-        server._mails, server._coordinator_mail, server._exchanges = {}, Mail(0), {}
+        server._inboxes, server._coordinator_inbox, server._dist_optimizers = {}, TensorInbox(0), {}
         server._workers, server._wants, server._expecting = {}, {}, threading.Lock()
         self._links = {sender: _Link(Peer(sender - 1, "worker")) for sender in (1, 2, STRANGER)}
         for index, encoded in enumerate(SPECS):
@@ -262,8 +262,8 @@ class _Server:
     def reset(self) -> None:
         server = self._server
         server._events, server._wants, server._workers = queue.SimpleQueue(), {}, {}
-        server._exchanges = {index: held for index, held in server._exchanges.items() if index < len(SPECS)}
-        for held in server._exchanges.values():
+        server._dist_optimizers = {index: held for index, held in server._dist_optimizers.items() if index < len(SPECS)}
+        for held in server._dist_optimizers.values():
             held.memory._memory[:] = bytes(len(held.memory._memory))
             held.loads, held._done = 0, dict.fromkeys(held.parts, 0)
             held.memory.state.present.fill_(1)  # an Adagrad has state from the beginning
@@ -278,7 +278,7 @@ class _Server:
                     link,
                     decoders[server_ranges.FromCoordinator],
                     saying,
-                    server._coordinator_mail.place,
+                    server._coordinator_inbox.get_buffer,
                     self._hear_coordinator,
                 )
                 # Settings stay with those who step.
@@ -290,12 +290,12 @@ class _Server:
                     server._hear_worker(PeerConnected(link))
                 _tell(link, decoders[server_ranges.WorkerToServer], saying, server._place, server._hear_worker)
             self._take()
-            assert not any(mail._boxes for mail in (server._coordinator_mail, *server._mails.values()))
+            assert not any(inbox._boxes for inbox in (server._coordinator_inbox, *server._inboxes.values()))
 
     def _hear_coordinator(self, event: Any) -> None:
         told = event.message
         is_new = isinstance(told, server_ranges.Attach) and told.spec not in SPECS
-        if is_new and size_bytes(spec_checks.decode(told.spec)) > _MOST_BYTES:
+        if is_new and size_bytes(spec_checks.decode(told.spec)) > _MAX_BYTES:
             raise HostError("too large for here")
         self._server._hear_coordinator(event)
 
@@ -315,9 +315,9 @@ class _Server:
 def feed_spec(data: bytes) -> None:
     """A server has an exchange like this, and steps it."""
     one = spec_checks.decode(data)
-    if size_bytes(one) > _MOST_BYTES:
+    if size_bytes(one) > _MAX_BYTES:
         return
-    held = ServerExchange(0, one, _SERVER, "none")
+    held = ServerOptimizer(0, one, _SERVER, "none")
     held.loads = 0
     held.memory.state.present.fill_(1)  # an Adagrad has state from the beginning
     mask = b"\1" * len(one.table.entries)
@@ -326,7 +326,9 @@ def feed_spec(data: bytes) -> None:
             for part in held.parts:
                 held.apply(server_ranges.Apply(0, part, 1, 0, [(0, 1, 1.0, mask)], [0], one.settings))
         else:
-            held.apply_round(server_ranges.SyncStep(0, mirrors.Follow(1, 0, [(0, 1.0, 1.0, mask)], one.settings)))
+            held.apply_round(
+                server_ranges.SyncStep(0, mirror_messages.ApplyStep(1, 0, [(0, 1.0, 1.0, mask)], one.settings))
+            )
     except REFUSES:
         raise
     except Exception as error:
@@ -363,7 +365,7 @@ class _AtProxy:
     def __init__(self) -> None:
         self._link: Any = _Link(Peer(_SERVER, ROLE))
         self._stranger: Any = _Link(Peer(_SERVER, "worker"))
-        self._memories = [ExchangeMemory(bytearray(size_bytes(one)), one) for one in SPECS.values()]
+        self._memories = [OptimizerMemory(bytearray(size_bytes(one)), one) for one in SPECS.values()]
 
     def hear(self, said: list[Saying], decoder: msgspec.msgpack.Decoder[Any]) -> None:
         context: Any = _Context()
@@ -375,19 +377,19 @@ class _AtProxy:
             beside_coordinator = _served(one, memory)
             made = _ServedRemotely(beside_coordinator, index, encoded, self._link, context, proxy.check)
             made._asked_step, made._asked, made._wanted = 3, [3] * one.parts, 7
-            expect_values(proxy.mail, index, memory, one.table)
+            expect_values(proxy.inbox, index, memory, one.table)
             proxy._served[index] = made
         for saying in said:
             link = self._link if saying.sender < AT_WORKER else self._stranger
             _tell(link, decoder, saying, proxy.place, proxy.sink)
-        assert not proxy.mail._boxes
-        assert proxy.mail.events.qsize() <= 1
+        assert not proxy.inbox._boxes
+        assert proxy.inbox.events.qsize() <= 1
         proxy.check()
 
 
-def _served(one: Spec, memory: ExchangeMemory) -> Served:
-    hands: Any = None  # of a proxy, which steps nothing
-    return Served(one, memory, 0, hands, hands)
+def _served(one: OptimizerSpec, memory: OptimizerMemory) -> ServerShard:
+    agents: Any = None  # of a proxy, which steps nothing
+    return ServerShard(one, memory, 0, agents, agents)
 
 
 class _Context:
@@ -396,7 +398,7 @@ class _Context:
     rank = _SERVER
 
     def __init__(self) -> None:
-        self.board = self.channel = self
+        self.run_state = self.channel = self
         self.job = Job("fuzz")
 
     def ring(self, member: int) -> None: ...
@@ -409,15 +411,15 @@ class _AtWorker:
 
     def __init__(self) -> None:
         self._link: Any = _Link(Peer(_SERVER, ROLE))
-        self._memory = ExchangeMemory(bytearray(size_bytes(ROUNDS)), ROUNDS)
+        self._memory = OptimizerMemory(bytearray(size_bytes(ROUNDS)), ROUNDS)
         links = self._links()
-        self._spread = Spread(0, ROUNDS, links)
+        self._spread = ShardedPushPull(0, ROUNDS, links)
         entry = ROUNDS.table.entries[1]
         self._table = ROUNDS.table.view(entry, self._memory.params[entry.vector])
 
     def _links(self) -> ServerLinks:
         links = ServerLinks.__new__(ServerLinks)
-        links._changed, links.mails = threading.Condition(), {_SERVER: Mail(2**20)}
+        links._changed, links.inboxes = threading.Condition(), {_SERVER: TensorInbox(2**20)}
         links._came, links._tables, links._lost, links._wants = {}, [], None, 0
         links.add = {}
         links.by_server = {_SERVER: self._link}
@@ -429,7 +431,7 @@ class _AtWorker:
         for saying in said:
             _tell(self._link, decoder, saying, links._place, links._sink)
         links._sink(LinkClosed(self._link, "over"))
-        mail = links.mails[_SERVER]
+        inbox = links.inboxes[_SERVER]
         for told in (remote_messages.Await(3, comes=True, loads=0), remote_messages.Await(3, comes=False, loads=0)):
             self._spread.take_newest(told, {1: self._table}.__getitem__)
-        assert sum(map(len, mail._boxes.values())) == mail._boxes_bytes <= 2**20
+        assert sum(map(len, inbox._boxes.values())) == inbox._boxes_bytes <= 2**20

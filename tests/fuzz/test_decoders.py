@@ -6,8 +6,8 @@ from typing import get_args
 
 import pytest
 
-from paceline.protocol.hosts import reducer_shares, remote_messages, server_ranges
-from paceline.protocol.hosts.calls import CALLS, NOTES
+from paceline.protocol.hosts import reduce_scatter, remote_messages, server_ranges
+from paceline.protocol.hosts.rpc_methods import CALLS, NOTES
 from tests.fuzz import decoders, server_messages, worker_messages
 
 # Fuzz cases per decoder, where a case has several frames; ``make fuzz`` tries more.
@@ -31,8 +31,8 @@ def test_a_decoder_that_fails_is_found_with_the_number_of_its_case() -> None:
 
 def test_no_message_between_hosts_is_missing() -> None:
     said = [message for message, _ in worker_messages.REDUCERS]
-    assert {type(message) for message in said} == set(get_args(reducer_shares.AnyReducerMessage))
-    asked = [message for message in worker_messages.SAID if isinstance(message, remote_messages.Ask)]
+    assert {type(message) for message in said} == set(get_args(reduce_scatter.AnyReducerMessage))
+    asked = [message for message in worker_messages.SAID if isinstance(message, remote_messages.RpcRequest)]
     assert {type(ask.call) for ask in asked} == set(CALLS.values())
     assert {type(note) for ask in asked for note in ask.notes} == set(NOTES.values())
     assert {type(message) for message in worker_messages.SAID} == set(get_args(remote_messages.Any_))

@@ -16,28 +16,36 @@ import msgspec
 import torch
 from torch import nn, optim
 
-from paceline.codecs import codec as codecs
-from paceline.engine.exchange.replica import PrivateGradient
+from paceline.core.exchange.replica import PrivateGradient
+from paceline.core.params import optimizers
+from paceline.core.params.flat_layout import FlatLayout, decode, tabulate
 from paceline.errors import ConfigError
-from paceline.hosts.allreduce.early_buckets import buckets
+from paceline.hosts.allreduce.gradient_buckets import buckets
 from paceline.hosts.allreduce.reducers import Reducers
+from paceline.hosts.codecs import codec as codecs
 from paceline.hosts.links.rebuild_optimizer import check, make, make_all
 from paceline.network import wire
-from paceline.network.mail import Mail
-from paceline.params import optimizers
-from paceline.params.table import TensorTable, decode, tabulate
+from paceline.network.tensor_inbox import TensorInbox
 from paceline.protocol import messages
 from paceline.protocol.applied_steps import AppliedStep, RecentSteps
-from paceline.protocol.deals import Deal
 from paceline.protocol.frame import FrameError
-from paceline.protocol.hosts import mirrors, reducer_shares, remote_messages
-from paceline.protocol.hosts.calls import Calls, Notes, Parameter, Pushed, RemoteProcessId, SharedOptimizer, calling
+from paceline.protocol.hosts import mirror_messages, reduce_scatter, remote_messages
 from paceline.protocol.hosts.link_session import InvalidMessage
+from paceline.protocol.hosts.rpc_methods import (
+    Calls,
+    Notes,
+    Parameter,
+    Pushed,
+    RemoteProcessId,
+    SharedOptimizer,
+    calling,
+)
+from paceline.protocol.sharding import ShardAssignment
 
 REFUSES = (FrameError, InvalidMessage, ConfigError)
-_MOST_BYTES = 2**20  # of what has come, and of what is made of it
+_MAX_BYTES = 2**20  # of what has come, and of what is made of it
 _FAILED = messages.Failed("ConfigError", "w", "y", "f")
-_FOLLOW = mirrors.Follow(7, 1, [(0, 2.0, 1.0, b"\1\1"), (1, 1.0, 0.5, b"\1\0")], b"")
+_FOLLOW = mirror_messages.ApplyStep(7, 1, [(0, 2.0, 1.0, b"\1\1"), (1, 1.0, 0.5, b"\1\0")], b"")
 _STATE: Any = (
     {"0": {"step": {"$": "tensor", "key": "s.0"}, "kind": {"$": "tuple", "is": [1, 2.5]}}},
     {"s.0": ("float32", [2])},
@@ -50,30 +58,30 @@ _ROWS = torch.tensor([1, 3], dtype=torch.int32).numpy().tobytes().ljust(16, b"\0
 
 
 def _round(
-    part: bytes, *averages: tuple[reducer_shares.ReducerMessage, bytes]
-) -> list[tuple[reducer_shares.ReducerMessage, bytes]]:
+    part: bytes, *averages: tuple[reduce_scatter.ReducerMessage, bytes]
+) -> list[tuple[reduce_scatter.ReducerMessage, bytes]]:
     """What two others say, of whose dense gradients a ``part`` comes."""
     return [
-        (reducer_shares.GradientShare(0, 1, 0), part),
-        (reducer_shares.GradientShare(0, 1, 0), part),
-        (reducer_shares.SentRows(0, 1, 1, 2, 0, False), _ROWS[:20]),
-        (reducer_shares.SentRows(0, 1, 1, 0, 0, True), b""),
-        (reducer_shares.SentRows(0, 1, 1, 2, 20, True), _ROWS[20:]),
-        (reducer_shares.Given(0, 1), b""),
-        (reducer_shares.Given(0, 1), b""),
+        (reduce_scatter.GradientShare(0, 1, 0), part),
+        (reduce_scatter.GradientShare(0, 1, 0), part),
+        (reduce_scatter.SentRows(0, 1, 1, 2, 0, False), _ROWS[:20]),
+        (reduce_scatter.SentRows(0, 1, 1, 0, 0, True), b""),
+        (reduce_scatter.SentRows(0, 1, 1, 2, 20, True), _ROWS[20:]),
+        (reduce_scatter.GradientsSent(0, 1), b""),
+        (reduce_scatter.GradientsSent(0, 1), b""),
         *averages,
-        (reducer_shares.Averaged(0, 1), b""),
-        (reducer_shares.Averaged(0, 1), b""),
-        (reducer_shares.Off(0, 2), b""),
-        (reducer_shares.SentRows(0, 2, 1, -2, 0, True), _ROWS),
+        (reduce_scatter.Averaged(0, 1), b""),
+        (reduce_scatter.Averaged(0, 1), b""),
+        (reduce_scatter.AverageCancelled(0, 2), b""),
+        (reduce_scatter.SentRows(0, 2, 1, -2, 0, True), _ROWS),
         (
-            reducer_shares.ReducerLetter(
+            reduce_scatter.ReducerLetter(
                 0,
                 2,
                 [
-                    reducer_shares.EnclosedMessage(reducer_shares.GradientShare(0, 2, 0), part),
-                    reducer_shares.EnclosedMessage(reducer_shares.SentRows(0, 2, 1, 2, 0, True), _ROWS),
-                    reducer_shares.EnclosedMessage(reducer_shares.Given(0, 2), b""),
+                    reduce_scatter.EnclosedMessage(reduce_scatter.GradientShare(0, 2, 0), part),
+                    reduce_scatter.EnclosedMessage(reduce_scatter.SentRows(0, 2, 1, 2, 0, True), _ROWS),
+                    reduce_scatter.EnclosedMessage(reduce_scatter.GradientsSent(0, 2), b""),
                 ],
             ),
             b"",
@@ -81,11 +89,11 @@ def _round(
     ]
 
 
-REDUCERS = _round(_SHARE, (reducer_shares.AveragedShare(0, 1, 0), bytes(4 * 48)))
+REDUCERS = _round(_SHARE, (reduce_scatter.AveragedShare(0, 1, 0), bytes(4 * 48)))
 REDUCERS_OF_ALL = _round(bytes(4 * 128))  # who average everything
 CODEC = "int4"
 REDUCERS_CODED = _round(
-    bytes(4 + 16), (reducer_shares.AveragedShare(0, 1, 0), bytes(4 + 24))
+    bytes(4 + 16), (reduce_scatter.AveragedShare(0, 1, 0), bytes(4 + 24))
 )  # shares of 32 and 48 values
 
 
@@ -93,25 +101,25 @@ def _notes() -> list[Any]:
     made: list[Any] = []
     notes: Notes = calling(made.append)
     notes.fetched(0)
-    notes.reads(0, 9)
-    notes.drawn(0, 4)
+    notes.report_data_fingerprint(0, 9)
+    notes.on_batch(0, 4)
     notes.read_ahead(0, 3, 1)
-    notes.holds(0, 2)
-    notes.border(False)
-    notes.left(0, 5)
+    notes.on_prefetch(0, 2)
+    notes.on_step_boundary(False)
+    notes.on_loop_break(0, 5)
     notes.ended(5)
     notes.log(0.5, {"loss": 0.25})
-    notes.tell("warning")
+    notes.show_notice("warning")
     notes.local_step(0, False, 1, True, b"\1\0")
     notes.dropped(0, True)
     notes.has_sent(0, 4096)
     notes.forbid_replay()
     notes.mute(True)
-    notes.computes(3)
+    notes.report_gradient_fingerprint(3)
     notes.orders_rows("dataset.x", 3, 4)
-    notes.has_batch_norm()
+    notes.report_batch_norm()
     notes.scale_step(0.5)
-    notes.leave_step()
+    notes.release_claim()
     return made
 
 
@@ -123,13 +131,13 @@ def _calls() -> list[Any]:
     ]
     made = _notes()  # each may also be sent as a call
     proxy: Calls = calling(made.append)
-    proxy.introduce("host", 77)
+    proxy.get_run_config("host", 77)
     proxy.wrap_optimizer(
-        SharedOptimizer("torch.optim.sgd:SGD", settings, parameters, None, b"spec", mirrors.HOST, [0], [0, 1])
+        SharedOptimizer("torch.optim.sgd:SGD", settings, parameters, None, b"spec", mirror_messages.HOST, [0], [0, 1])
     )
     proxy.wrap_optimizer(SharedOptimizer("torch.optim.adam:Adam", settings, parameters, _STATE, b"spec"))
     proxy.wrap_store(SharedOptimizer("torch.optim.sgd:SGD", settings, parameters, None, b"spec"))
-    proxy.settle(RemoteProcessId("host", 77, b"\0door", are_apart=True))
+    proxy.register(RemoteProcessId("host", 77, b"\0door", are_apart=True))
     proxy.copy_first(msgspec.msgpack.encode(tabulate([("w", 0, torch.zeros(2))])), [7])
     proxy.wrap_buffers(msgspec.msgpack.encode(_table()))
     proxy.wrap_loader(9, 32)
@@ -143,25 +151,25 @@ def _calls() -> list[Any]:
     proxy.begin_loop(0, 12, True, 3)
     proxy.divide(0, 1, 0, 8)
     proxy.divided(0, 1, 0)
-    proxy.draw_lease(0, 12, 3, True)
+    proxy.acquire_lease(0, 12, 3, True)
     proxy.drop_lease(0)
     proxy.begin_lease(0)
-    proxy.more(0)
+    proxy.wait_for_more_batches(0)
     proxy.end_loop(0, 4)
     proxy.step_optimizer(0, False, Pushed(b"\1\1", {1: -3}, True, 0.5), settings, b"")
     proxy.step_optimizer(0, False, Pushed(b"\1\1", {1: -3}, finite=True), settings, b"\1\0")
-    proxy.meet({0: settings})
+    proxy.flush({0: settings})
     proxy.norm(0, Pushed(b"\1\1", {1: 2}), b"\1\0", 2.0)
     proxy.add_up(1, "run.sum at train.py:9", True, b"\0" * 8, b"\0" * 16)
     proxy.load_checkpoint(0, False, _STATE, 2)
     proxy.show_state(0)
     proxy.finish(True, False, ["model"])
-    proxy.broke(_FAILED)
-    proxy.counts()
+    proxy.report_exception(_FAILED)
+    proxy.is_participating()
     proxy.fetching()
-    proxy.needs_ghost(0)
+    proxy.needs_dummy_batch(0)
     proxy.leave(0)
-    proxy.is_whole(0)
+    proxy.is_host_healthy(0)
     proxy.push_store(0, {0: 1}, settings)
     proxy.pull_store(0, 1)
     proxy.save_variables(0)
@@ -176,38 +184,40 @@ def _calls() -> list[Any]:
 def _said() -> list[Any]:
     said: list[Any] = [
         remote_messages.TensorPiece("state/0", 0, 8),
-        remote_messages.Letter(
+        remote_messages.CoalescedTensors(
             [
                 remote_messages.EnclosedTensor("numbers/0/1", 0, 24, bytes(24)),
                 remote_messages.EnclosedTensor("kept/1", 0, 96, bytes(32)),
             ]
         ),
-        remote_messages.Ask(
+        remote_messages.RpcRequest(
             [],
-            calling(lambda call: call).meet({}),
+            calling(lambda call: call).flush({}),
             [remote_messages.EnclosedTensor("gradient/0/float32", 0, 16, bytes(16))],
         ),
-        remote_messages.Answer(_status(), [True, 3, False]),
-        remote_messages.Answer(remote_messages.Status(), None, _FAILED),
+        remote_messages.RpcResponse(_status(), [True, 3, False]),
+        remote_messages.RpcResponse(remote_messages.Status(), None, _FAILED),
         remote_messages.RunEnded("it is over"),
-        mirrors.Took(0, 7),
-        remote_messages.Show(True),
-        remote_messages.Keep(_STATE, True),
-        remote_messages.Fill(),
+        mirror_messages.StepApplied(0, 7),
+        remote_messages.GetScriptState(True),
+        remote_messages.SetScriptState(_STATE, True),
+        remote_messages.GetInitialParameters(),
         remote_messages.Final(),
-        mirrors.SendAverage(0, 7, [2.0, 1.0]),
-        mirrors.SendOwn(0),
-        mirrors.Close(0, _FOLLOW, mirrors.Position(b"{}", 0, b"\1", 1)),
+        mirror_messages.SendAverage(0, 7, [2.0, 1.0]),
+        mirror_messages.SendOwn(0),
+        mirror_messages.CommitStep(0, _FOLLOW, mirror_messages.Position(b"{}", 0, b"\1", 1)),
         remote_messages.KeepServedRows(7, {0: RecentSteps(7, (AppliedStep(7, {0: 2.0}),))}),
-        remote_messages.Shown(_STATE),
-        remote_messages.Shown(None, _FAILED),
+        remote_messages.WorkerResponse(_STATE),
+        remote_messages.WorkerResponse(None, _FAILED),
         remote_messages.Printed(b"text"),
         remote_messages.IdleReport(1.5),
-        remote_messages.Where(),
+        remote_messages.GetCallSite(),
         remote_messages.Terminated(True),
     ]
     notes = _notes()
-    return said + [remote_messages.Ask(notes[place % len(notes) :][:2], call) for place, call in enumerate(_calls())]
+    return said + [
+        remote_messages.RpcRequest(notes[place % len(notes) :][:2], call) for place, call in enumerate(_calls())
+    ]
 
 
 def _status() -> remote_messages.Status:
@@ -218,15 +228,15 @@ def _status() -> remote_messages.Status:
         periods=[2],
         fresh={0: [1]},
         follow={0: _FOLLOW},
-        brought={1: mirrors.Brought(7, 0, True)},
+        brought={1: mirror_messages.ParametersSent(7, 0, True)},
         apart=[2],
-        deals=[None, Deal(0, 2, ((1, 2),))],
+        shardings=[None, ShardAssignment(0, 2, ((1, 2),))],
         workers=2,
         numbers=[{"group.d": 0.5}],
     )
 
 
-def _table() -> TensorTable:
+def _table() -> FlatLayout:
     made = [("w", 0, nn.Parameter(torch.zeros(3, 2))), ("t", 0, nn.Parameter(torch.zeros(4, 2)))]
     return tabulate(made, {id(made[1][2])})
 
@@ -351,9 +361,9 @@ class Network:
 
     rank, others = 0, (1, 2)
 
-    def add(self, exchange: int, hears: Any) -> None: ...
+    def add(self, dist_optimizer: int, hears: Any) -> None: ...
 
-    def send(self, other: int, message: reducer_shares.ReducerMessage, payload: memoryview | None = None) -> None: ...
+    def send(self, other: int, message: reduce_scatter.ReducerMessage, payload: memoryview | None = None) -> None: ...
 
     def flush(self) -> None: ...
 
@@ -363,7 +373,7 @@ class HeardByReducers:
 
     def __init__(self, *, is_for_all: bool = False, codec: str = "none") -> None:
         self._is_for_all, self._codec = is_for_all, codecs.make(codec)
-        self._decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(reducer_shares.AnyReducerMessage)
+        self._decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(reduce_scatter.AnyReducerMessage)
         self._table = tabulate(
             [
                 ("w", 0, nn.Parameter(torch.zeros(16, 6))),
@@ -426,50 +436,52 @@ class HeardByProxy:
         self._settings = optim.Adam(self._parameters)
 
     def __call__(self, data: bytes) -> None:
-        mail = Mail(_MOST_BYTES)
-        mail.expect("gradient/0/float32", torch.zeros(4))
-        mail.make_room("numbers/0/1", torch.zeros(5, dtype=torch.int64))
+        inbox = TensorInbox(_MAX_BYTES)
+        inbox.expect("gradient/0/float32", torch.zeros(4))
+        inbox.register_buffer("numbers/0/1", torch.zeros(5, dtype=torch.int64))
         for saying in _read(data):
             message = wire.decode_body(self._decoder, saying.message)
             if saying.payload:
                 # A link is not let claim what it does not expect either.
-                _lay(mail.place(None, message, len(saying.payload)), saying.payload)  # type: ignore[arg-type]
-            mail.unpack(message)
-            self._take(mail, message)
-        assert sum(map(len, mail._boxes.values())) == mail._boxes_bytes <= _MOST_BYTES
+                _lay(inbox.get_buffer(None, message, len(saying.payload)), saying.payload)  # type: ignore[arg-type]
+            inbox.unpack(message)
+            self._take(inbox, message)
+        assert sum(map(len, inbox._boxes.values())) == inbox._boxes_bytes <= _MAX_BYTES
 
-    def _take(self, mail: Mail, message: Any) -> None:
+    def _take(self, inbox: TensorInbox, message: Any) -> None:
         match message:
-            case remote_messages.Ask(call=call):
-                self._take_call(mail, call)
-            case remote_messages.Keep(kept=kept) | remote_messages.Shown(kept=kept) if kept is not None:
-                mail.take_packed("state", kept)
-            case remote_messages.Answer(value=value, status=status):
-                mail.take_states("state", value, self._parameters)
+            case remote_messages.RpcRequest(call=call):
+                self._take_call(inbox, call)
+            case remote_messages.SetScriptState(kept=kept) | remote_messages.WorkerResponse(kept=kept) if (
+                kept is not None
+            ):
+                inbox.take_packed("state", kept)
+            case remote_messages.RpcResponse(value=value, status=status):
+                inbox.take_states("state", value, self._parameters)
                 for told in status.follow.values():
                     self._follow(told)
-            case mirrors.Close(follow=told):
+            case mirror_messages.CommitStep(follow=told):
                 self._follow(told)
 
-    def _take_call(self, mail: Mail, call: Any) -> None:
-        if call.is_to(Calls.wrap_optimizer, Calls.wrap_store) and check(call.asked.parameters) <= _MOST_BYTES:
+    def _take_call(self, inbox: TensorInbox, call: Any) -> None:
+        if call.is_to(Calls.wrap_optimizer, Calls.wrap_store) and check(call.asked.parameters) <= _MAX_BYTES:
             make(call.asked)
         elif call.is_to(Calls.copy_first, Calls.wrap_buffers):
             entries = decode(call.table).entries
-            if check(entries) <= _MOST_BYTES:
+            if check(entries) <= _MAX_BYTES:
                 for place, tensor in enumerate(make_all(entries)):
-                    mail.take_into(f"state/{place}", tensor)
+                    inbox.take_into(f"state/{place}", tensor)
         elif call.is_to(Calls.step_optimizer, Calls.push_store):
             optimizers.load_settings(self._settings, optimizers.decode(call.settings))
         elif call.is_to(Calls.load_checkpoint):
-            mail.take_states("state", call.state, self._parameters)
+            inbox.take_states("state", call.state, self._parameters)
 
-    def _follow(self, told: mirrors.Follow) -> None:
-        if mirrors.mistaken(told, 2, 2, 64) is None:
+    def _follow(self, told: mirror_messages.ApplyStep) -> None:
+        if mirror_messages.mistaken(told, 2, 2, 64) is None:
             assert all(worker in (0, 1) for worker, *_ in told.sources)
 
 
-def by_reducers(said: list[tuple[reducer_shares.ReducerMessage, bytes]]) -> list[bytes]:
+def by_reducers(said: list[tuple[reduce_scatter.ReducerMessage, bytes]]) -> list[bytes]:
     """A whole round and what may come before the next, and parts of it."""
     return [_conversation(*said), *(_conversation(*said[place : place + 4]) for place in range(0, 9, 2))]
 

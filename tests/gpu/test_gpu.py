@@ -11,10 +11,10 @@ import pytest
 import torch
 from torch import nn, optim
 
-from paceline.engine.checkpoint import keeping
-from paceline.memory import segment
-from paceline.memory.slots import ExchangeMemory, size_bytes
+from paceline.core.checkpoint import script_state
+from paceline.core.memory.optimizer_memory import OptimizerMemory, size_bytes
 from paceline.paces import Pace
+from paceline.system import segment
 from tests.support.jobs.device_training import PACES, adam, train
 from tests.support.jobs.driver import run_job
 from tests.support.processes.runner import Runner
@@ -60,20 +60,20 @@ def test_memory_is_pinned_or_else_training_goes_on() -> None:
     """It cannot be pinned twice: that stands for any reason that CUDA has to refuse."""
     spec = make_spec(make_table([((1000, 100), "float32")]), [], 1, 0, 0)
     fd = segment.create("test", size_bytes(spec))
-    first = ExchangeMemory(segment.attach(fd), spec)
+    first = OptimizerMemory(segment.attach(fd), spec)
     os.close(fd)
     first.pin(0, torch.device(GPU, 0))
     assert first.params["float32"].is_pinned()
     assert first.slots[0].gradient["float32"].is_pinned()
-    ExchangeMemory(first._memory, spec).pin(0, torch.device(GPU, 0))
+    OptimizerMemory(first._memory, spec).pin(0, torch.device(GPU, 0))
     assert torch.ones(3, device=GPU).sum() == 3.0
 
 
 def test_random_numbers_of_more_gpus_than_there_are_can_be_loaded() -> None:
     torch.cuda.manual_seed_all(1)
-    states = keeping.random_states()
+    states = script_state.random_states()
     wanted = torch.rand(3, device=GPU)
-    keeping.load_random_states(states | {"cuda": [*states["cuda"], *states["cuda"]]})
+    script_state.load_random_states(states | {"cuda": [*states["cuda"], *states["cuda"]]})
     assert torch.equal(torch.rand(3, device=GPU), wanted)
 
 

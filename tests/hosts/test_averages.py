@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 import torch
 
+from paceline.core.params.flat_layout import tabulate
 from paceline.network.job_key import new_job_key
-from paceline.params.table import tabulate
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.resuming import is_resumed_to_the_bit
 from tests.support.hosts.scripts import TRAIN

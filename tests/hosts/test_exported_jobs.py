@@ -33,7 +33,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 def exported(nodes: Nodes, *target: str) -> str:
     options = ("--nodes", "2", "--workers", "2", "--checkpoint-every", "3s")
-    return nodes.command(FRONT, "paceline", "export", *target, *options, "train.py", f"at:{nodes.board}")
+    return nodes.command(FRONT, "paceline", "export", *target, *options, "train.py", f"at:{nodes.run_state}")
 
 
 def newest_step(nodes: Nodes, node: int) -> int:
@@ -49,7 +49,7 @@ def assert_continued(nodes: Nodes, first: int, step: int) -> None:
 
 
 def assert_counted_once(nodes: Nodes, first: int) -> None:
-    result = json.loads((nodes.board / f"result-{first}").read_text())
+    result = json.loads((nodes.run_state / f"result-{first}").read_text())
     assert result["counts"] == [result["epochs"]]
 
 
@@ -69,7 +69,7 @@ def submit(nodes: Nodes) -> None:
 def complete(nodes: Nodes) -> None:
     """Lets the script end once the requeued job trains on node2."""
     nodes.await_steps(2)
-    (nodes.board / "end").touch()
+    (nodes.run_state / "end").touch()
     nodes.wait(lambda: not nodes.command(FRONT, "squeue", "-h", "-t", "RUNNING"), "the end of the job")
     assert "ExitCode=0:0" in nodes.command(FRONT, "scontrol", "show", "job", "1"), nodes.report()
 
@@ -147,7 +147,7 @@ def test_a_train_job_continues_when_a_pod_is_replaced(nodes: Nodes, index: int, 
     step = newest_step(nodes, 1 - index)
     pods.create(index, node=2)
     nodes.wait(lambda: pods.have_completed() or len(nodes.steps(2)) > 10, "steps in the new pod")
-    (nodes.board / "end").touch()
+    (nodes.run_state / "end").touch()
     nodes.wait(pods.have_completed, "the end of the job")
     assert pods.restarts < 6
     if (index, fault) == (1, "lost"):  # the new pod joins the run, which has waited for it

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from paceline.engine.checkpoint.checkpoints import Checkpoints
+from paceline.core.checkpoint.checkpoints import Checkpoints
 from paceline.report.run_directories import list_runs
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.scripts import counts

@@ -52,12 +52,12 @@ def job(runner: Runner, hosts: tuple[Host, Host], pace: str, arguments: list[str
 
 
 def interrupted_and_not(
-    folder: Path, hosts: tuple[Host, Host], case: Case, pace: str, fault: str
+    directory: Path, hosts: tuple[Host, Host], case: Case, pace: str, fault: str
 ) -> tuple[dict[str, Any], dict[str, Any], set[str]]:
     """Returns the result with the fault, the result without, and the names in the warnings."""
     results = []
     for kind in ("", fault):
-        (here := folder / (kind or "undisturbed")).mkdir()
+        (here := directory / (kind or "undisturbed")).mkdir()
         with closing(Runner(here, 100.0)) as runner:
             runner.write("train.py", script_of(case))
             ended = job(runner, hosts, pace, case.arguments(kind), restarts=int(kind == "kill"))

@@ -17,7 +17,7 @@ import torch
 from paceline.errors import ConfigError, HostError
 from paceline.network.connect import connect
 from paceline.network.link import Link
-from paceline.network.link_ends import (
+from paceline.network.link_events import (
     Disconnected,
     Event,
     LinkClosed,
@@ -28,7 +28,7 @@ from paceline.network.link_ends import (
     Reconnected,
 )
 from paceline.network.listener import Listener
-from paceline.network.tcp_lane import OutLane
+from paceline.network.tcp_connection import OutLane
 from paceline.network.tensor_bytes import as_bytes
 from paceline.network.wire import MAX_PAYLOAD, encode
 from paceline.protocol.frame import FrameError
@@ -80,7 +80,7 @@ def pushes(count: int, seed: int) -> list[Push]:
 
 
 def test_a_key_that_has_protected_enough_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paceline.network.tcp_lane.MOST_RECORDS", 300)
+    monkeypatch.setattr("paceline.network.tcp_connection.MAX_RECORDS", 300)
     with Pair(secure=True) as pair:
         there = pushes(100, 1)
         send_all(pair.both()[0], there)
@@ -318,8 +318,8 @@ def test_what_the_application_finds_senseless_ends_the_session_in_its_words() ->
 def test_a_new_incarnation_takes_the_place_of_the_old_one() -> None:
     with Pair() as pair:
         pair.join()
-        newcomer = Side(1, me=Peer(1, "exchange", 1))
-        link = connect(newcomer.end, ("127.0.0.1", pair.listener.port), WAIT_S)
+        joiner = Side(1, me=Peer(1, "exchange", 1))
+        link = connect(joiner.end, ("127.0.0.1", pair.listener.port), WAIT_S)
         assert "exchange 1 (restart 1) has replaced exchange 1" in (pair.server.event(LinkClosed).reason)
         assert pair.server.event(PeerConnected).link.peer == Peer(1, "exchange", 1)
         assert "has been replaced by exchange 1 (restart 1)" in pair.client.later_end()

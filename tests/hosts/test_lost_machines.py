@@ -185,7 +185,7 @@ def test_machines_that_cannot_reach_each_other_are_named(three: Machines) -> Non
 
 
 def test_a_run_without_a_checkpoint_begins_again(two: Machines) -> None:
-    words = ("--hosts", "localhost,10.77.0.2", "--pace", "bounded:4", "train.py", f"at:{two.board}")
+    words = ("--hosts", "localhost,10.77.0.2", "--pace", "bounded:4", "train.py", f"at:{two.run_state}")
     two.paceline(0, "run", *words).until("if 10.77.0.1 is lost, 10.77.0.2 continues the run")
     two.await_steps(0, 1)
     two.lose(0)

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 import torch
 
-from paceline.params.table import tabulate
+from paceline.core.params.flat_layout import tabulate
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.resuming import is_resumed_to_the_bit
 from tests.support.hosts.scripts import TRAIN

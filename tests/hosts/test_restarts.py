@@ -10,7 +10,7 @@ import signal
 
 import pytest
 
-from paceline.engine.checkpoint.checkpoints import Checkpoints
+from paceline.core.checkpoint.checkpoints import Checkpoints
 from paceline.network.job_key import new_job_key
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.scripts import COUNT, counts

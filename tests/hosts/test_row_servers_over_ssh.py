@@ -65,7 +65,7 @@ def rows_on(machines: Machines) -> list[int]:
 
 def finish(machines: Machines) -> None:
     """Lets the script end. Checks that no gradient is lost or applied twice, and that nothing is left."""
-    (machines.board / "end").touch()
+    (machines.run_state / "end").touch()
     machines.await_quiet()
     results = [disk for disk in machines.disks if (disk / "result.json").exists()]
     assert len(results) == 1, machines.report()
@@ -102,14 +102,14 @@ def test_a_stopped_run_continues_on_another_number_of_machines(some: Some) -> No
     assert rows_on(machines) == [0, 1]
     running.signal(signal.SIGINT)
     assert running.end().code == 130
-    (machines.board / "end").touch()
+    (machines.run_state / "end").touch()
     resumed = command(machines, 3, "resume")
     result(resumed, EPOCHS)
     assert "on 3 row servers" in resumed.out + resumed.err
 
 
 def _script(machines: Machines) -> tuple[str, str]:
-    return "train.py", f"at:{machines.board}"
+    return "train.py", f"at:{machines.run_state}"
 
 
 @pytest.mark.parametrize("pace", ["sync", "async"])

@@ -17,14 +17,14 @@ import msgspec
 import pytest
 
 from paceline.errors import HostError
-from paceline.network import greeting, tls, wire
+from paceline.network import handshake, tls, wire
 from paceline.network.connect import connect
-from paceline.network.link_ends import Disconnected, PeerConnected
+from paceline.network.link_events import Disconnected, PeerConnected
 from paceline.network.tls import Credentials
 from paceline.protocol.hosts.link_session import VERSION, Hello, Peer, Refused
 from tests.support.hosts.ends import JOB, KEY, OTHER_KEY, WAIT_S, Pair, Push, Side, payload
 
-MOST_BYTES = 64 * 2**20
+MAX_BYTES = 64 * 2**20
 HELLO = Hello(JOB, Peer(7, "exchange"), b"s" * 16, 1, 0, 0, False)
 
 
@@ -64,7 +64,7 @@ def without_a_certificate(port: int) -> None:
 
 def of_another_job(port: int) -> None:
     sock = secured(port, Credentials.issue(KEY).client)
-    sock.sendall(greeting.encode(msgspec.structs.replace(HELLO, job="else")))
+    sock.sendall(handshake.encode(msgspec.structs.replace(HELLO, job="else")))
     assert b"the peer belongs to job 'else', this process to job" in heard(sock)
 
 
@@ -72,7 +72,7 @@ def of_another_version(port: int) -> None:
     sock = secured(port, Credentials.issue(KEY).client)
     sock.sendall(preamble(version=VERSION + 1))
     magic, version = struct.unpack_from("<4sH", heard(sock))
-    assert (magic, version) == (greeting.MAGIC, VERSION)
+    assert (magic, version) == (handshake.MAGIC, VERSION)
 
 
 def with_noise(port: int) -> None:
@@ -104,7 +104,7 @@ def with_a_hello_without_end(port: int) -> None:
         heard(sock)
 
 
-def with_a_greeting_of_4_gb(port: int) -> None:
+def with_a_handshake_of_4_gb(port: int) -> None:
     sock = secured(port, Credentials.issue(KEY).client)
     sock.sendall(preamble(length=2**32 - 1))
     heard(sock)
@@ -112,12 +112,12 @@ def with_a_greeting_of_4_gb(port: int) -> None:
 
 def that_is_no_hello(port: int) -> None:
     sock = secured(port, Credentials.issue(KEY).client)
-    sock.sendall(greeting.encode(Refused("you")))
+    sock.sendall(handshake.encode(Refused("you")))
     heard(sock)
 
 
 def preamble(version: int = VERSION, length: int = 0) -> bytes:
-    head = struct.pack("<4sHHI", greeting.MAGIC, version, 0, length)
+    head = struct.pack("<4sHHI", handshake.MAGIC, version, 0, length)
     return head + zlib.crc32(head).to_bytes(4, "little")
 
 
@@ -155,7 +155,7 @@ def still_goes(pair: Pair) -> None:
         (with_http, "the peer speaks HTTP"),
         (that_hangs_up, "the peer closed the connection"),
         (with_a_hello_without_end, "the peer sent more than 64 KiB before the handshake was finished"),
-        (with_a_greeting_of_4_gb, "the peer announced a handshake of 4294967295 bytes; the limit is 4096"),
+        (with_a_handshake_of_4_gb, "the peer announced a handshake of 4294967295 bytes; the limit is 4096"),
         (that_is_no_hello, "the peer sent Refused instead of Hello"),
     ],
 )
@@ -170,7 +170,7 @@ def test_a_stranger_is_refused_and_told_of_once(stranger: Callable[[int], None],
         assert says in line
         still_goes(pair)
         connect(Side(2).end, ("127.0.0.1", pair.listener.port), WAIT_S).close()
-        assert memory("VmHWM") - before < MOST_BYTES
+        assert memory("VmHWM") - before < MAX_BYTES
         assert pair.listener.refused == 3
         assert pair.untold == 0
 
@@ -186,7 +186,7 @@ def test_two_thousand_slow_connections_keep_nobody_out() -> None:
         still_goes(pair)
         connect(Side(2).end, ("127.0.0.1", pair.listener.port), WAIT_S).close()
         assert "more than 64 unfinished handshakes at once" in pair.refusal()
-        assert memory("VmHWM") - before < MOST_BYTES
+        assert memory("VmHWM") - before < MAX_BYTES
         assert pair.listener.refused >= 2000 - 64
         assert pair.untold <= 2  # those that hung up are another kind
         for sock in slow:
@@ -232,7 +232,7 @@ def test_a_claim_of_a_peer_is_refused_before_anything_is_allocated(head: dict[st
         link = pair.server.event(PeerConnected).link
         lanes[0].sendall(header(**head))  # type: ignore[arg-type]
         assert says in pair.server.event(Disconnected).reason
-        assert memory("VmHWM") - before < MOST_BYTES
+        assert memory("VmHWM") - before < MAX_BYTES
         still_goes(pair)
         link.close()
         for lane in lanes:
@@ -253,8 +253,8 @@ def test_bytes_that_the_peer_did_not_encrypt_break_the_connection_in_words() -> 
 
 def welcomed(sock: ssl.SSLSocket, lane: int) -> ssl.SSLSocket:
     """As one of the two connections of HELLO's session."""
-    sock.sendall(greeting.encode(msgspec.structs.replace(HELLO, lane=lane)))
-    sock.recv(greeting.body_bytes(sock.recv(greeting.PREAMBLE_BYTES)))
+    sock.sendall(handshake.encode(msgspec.structs.replace(HELLO, lane=lane)))
+    sock.recv(handshake.body_bytes(sock.recv(handshake.PREAMBLE_BYTES)))
     return sock
 
 
@@ -271,10 +271,10 @@ def header(
 
 
 def test_a_server_of_another_version_is_told_by_both_numbers() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as door:
+    with socket.create_server(("127.0.0.1", 0)) as endpoint:
 
         def answer() -> None:
-            sock, _ = door.accept()
+            sock, _ = endpoint.accept()
             with Credentials.issue(KEY).server.wrap_socket(sock, server_side=True) as wrapped:
                 wrapped.recv(4096)
                 wrapped.sendall(preamble(version=VERSION + 1))
@@ -284,5 +284,5 @@ def test_a_server_of_another_version_is_told_by_both_numbers() -> None:
         with pytest.raises(
             HostError, match=f"the peer has version {VERSION + 1} of paceline's protocol, this process has {VERSION}"
         ):
-            connect(Side(1).end, ("127.0.0.1", door.getsockname()[1]), WAIT_S)
+            connect(Side(1).end, ("127.0.0.1", endpoint.getsockname()[1]), WAIT_S)
         thread.join(WAIT_S)

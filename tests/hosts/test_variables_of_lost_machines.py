@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from paceline.engine.variables import variable_files
+from paceline.core.variables import variable_files
 from tests.support.hosts.machines import COUNTS, Machines, some_machines
 from tests.support.hosts.namespaces import missing
 from tests.support.hosts.ssh_server import SERVER

@@ -17,7 +17,7 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.paces import parse_pace
-from tests.support.jobs.driver import local_seat, run_job
+from tests.support.jobs.driver import local_runtime, run_job
 
 EVERY = 2  # batches to a step
 
@@ -224,7 +224,7 @@ def test_the_current_batches_of_two_loaders_both_weigh() -> None:
             optimizer.zero_grad()
             (loss_of(net, one) + loss_of(net, other)).backward()
             optimizer.step()
-            weights.append(local_seat(run).exchanges[0].memory.slots[run.rank].weight(run.step))
+            weights.append(local_runtime(run).dist_optimizers[0].memory.slots[run.rank].weight(run.step))
         return weights
 
     assert run_job(body, elsewhere=False) == [[6.0, 6.0, 6.0], [6.0, 6.0, 4.0]]
@@ -243,7 +243,7 @@ def test_leftover_gradients_weigh_in_the_next_step() -> None:
                 if (number + 1) % EVERY == 0 or number + 1 == length:
                     optimizer.step()
                     optimizer.zero_grad()
-                    weights.append(local_seat(run).exchanges[0].memory.slots[run.rank].weight(run.step))
+                    weights.append(local_runtime(run).dist_optimizers[0].memory.slots[run.rank].weight(run.step))
         return weights
 
     assert run_job(body, elsewhere=False) == [[8.0, 6.0, 8.0, 6.0], [8.0, 12.0]]

@@ -15,8 +15,8 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.paces import Async, Bounded, Pace, parse_pace
-from paceline.protocol.log import Entry
-from tests.support.jobs.driver import local_seat
+from paceline.protocol.update_log import Entry
+from tests.support.jobs.driver import local_runtime
 from tests.support.jobs.pacing import (
     CASES,
     OPTIMIZERS,
@@ -235,8 +235,8 @@ def apart(run: Any, turns: Turns, gradients: list[list[float]]) -> tuple[list[li
             turns.take(run.rank)
             optimizer.step()
             seen.append(weight.tolist())
-            stale.append(local_seat(run).progress.row.staleness)
-        local_seat(run).leave_run()
+            stale.append(local_runtime(run).progress.row.staleness)
+        local_runtime(run).leave_run()
     return seen, stale
 
 

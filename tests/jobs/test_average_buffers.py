@@ -10,9 +10,9 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.engine.checkpoint.keeping import Keeper
-from paceline.engine.exchange.average_buffers import ModelBuffers
-from paceline.params.packing import Tensors
+from paceline.core.checkpoint.script_state import ScriptState
+from paceline.core.exchange.average_buffers import ModelBuffers
+from paceline.core.params.packing import Tensors
 from tests.support.jobs.driver import run_job
 
 
@@ -31,8 +31,8 @@ class Center(nn.Module):
         return inputs - self.mean
 
 
-def kept(model: nn.Module) -> Keeper:
-    keeper = Keeper()
+def kept(model: nn.Module) -> ScriptState:
+    keeper = ScriptState()
     keeper.add_buffers(ModelBuffers(model, list(model.named_buffers())))
     return keeper
 

@@ -36,7 +36,7 @@ def train(run: Any, model: nn.Module, samples: int, batch: int, *, accumulate: i
 
 @pytest.fixture(autouse=True)
 def measures_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paceline.data.balance.LASTS_S", 0.0)
+    monkeypatch.setattr("paceline.core.data.load_balancing.LASTS_S", 0.0)
 
 
 CASES = [(2, 0, 1, 0.0), (3, 0, 1, 0.05), (2, 0, 2, 0.0), (2, 1, 1, 0.0)]

@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import OneCycleLR, StepLR
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
-from paceline.hosts.allreduce import early_buckets
+from paceline.hosts.allreduce import gradient_buckets
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.step_scripts import (
     BATCHES,
@@ -344,7 +344,7 @@ def test_worker_that_would_send_gradients_during_backward_stores_them_whole(monk
             for x, y in self.run.wrap(BATCHES[:1]):
                 self.train_on(x, y)
 
-    monkeypatch.setattr(early_buckets, "LEAST_BYTES", 0)
+    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
     assert trained(BeginsWithOneBatch, 2, elsewhere=True, hosts=("b", "")) == trained(BeginsWithOneBatch, 1)
 
 

@@ -13,9 +13,9 @@ from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader
 
 from paceline.config import Job
-from paceline.engine.steps import one_hash
+from paceline.core.steps import determinism_errors
 from paceline.errors import ConfigError, UsageError
-from paceline.hosts import remote_seat
+from paceline.hosts.remote import remote_runtime
 from paceline.protocol.audit import audited_batch
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.step_scripts import BATCHES, DATA, Script, V, filled, trained, warnings_told
@@ -81,15 +81,15 @@ class SumsBeforeStep(Script):
 @pytest.mark.parametrize(
     ("script", "refusal"),
     [
-        (Accumulates, one_hash.accumulates()),
-        (SkipsBatch, one_hash.accumulates()),
-        (SkipsFirstBatch, one_hash.steps_without_batch()),
-        (StepsTwice, one_hash.steps_without_batch()),
-        (HasNoLoader, one_hash.steps_without_batch()),
-        (HasTwoOptimizers, one_hash.second_optimizer()),
-        (ClipsOneLayer, one_hash.clips_a_part()),
-        (ScalesAfterClipping, one_hash.changes_measured_gradients()),
-        (SumsBeforeStep, one_hash.sums_before_step()),
+        (Accumulates, determinism_errors.accumulates()),
+        (SkipsBatch, determinism_errors.accumulates()),
+        (SkipsFirstBatch, determinism_errors.steps_without_batch()),
+        (StepsTwice, determinism_errors.steps_without_batch()),
+        (HasNoLoader, determinism_errors.steps_without_batch()),
+        (HasTwoOptimizers, determinism_errors.second_optimizer()),
+        (ClipsOneLayer, determinism_errors.clips_a_part()),
+        (ScalesAfterClipping, determinism_errors.changes_measured_gradients()),
+        (SumsBeforeStep, determinism_errors.sums_before_step()),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
@@ -185,14 +185,14 @@ class Overflows(Script):
 @pytest.mark.parametrize(
     ("script", "options", "warning"),
     [
-        (Script, {}, one_hash.runs_more_often()),
-        (Script, {"patience": 9}, one_hash.stops_by_loss()),
-        (SumsAfterEachBatch, {}, one_hash.sums_in_step()),
-        (BreaksWithinStep, {}, one_hash.leaves_step()),
-        (SetsRateByCount, {}, one_hash.settings_differ(1)),
-        (MakesScheduleLater, {}, one_hash.later_schedule()),
-        (EditsParameters, {}, one_hash.edits_parameters()),
-        (Overflows, {}, one_hash.skips_by_scaler()),
+        (Script, {}, determinism_errors.runs_more_often()),
+        (Script, {"patience": 9}, determinism_errors.stops_by_loss()),
+        (SumsAfterEachBatch, {}, determinism_errors.sums_in_step()),
+        (BreaksWithinStep, {}, determinism_errors.leaves_step()),
+        (SetsRateByCount, {}, determinism_errors.settings_differ(1)),
+        (MakesScheduleLater, {}, determinism_errors.later_schedule()),
+        (EditsParameters, {}, determinism_errors.edits_parameters()),
+        (Overflows, {}, determinism_errors.skips_by_scaler()),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
@@ -208,7 +208,7 @@ def test_script_whose_result_may_depend_on_the_workers_ends_with_a_warning(
 def test_loop_without_steps_that_reads_a_batch_twice_is_told() -> None:
     with warnings_told() as told:
         counts = run_job(lambda run: run.sum(sum(1 for _ in Script(run).loader)), workers=V + 1, batches_per_step=V)
-    assert (counts[0], told.count(one_hash.reads_unevenly())) == (len(BATCHES) + 1, 1)
+    assert (counts[0], told.count(determinism_errors.reads_unevenly())) == (len(BATCHES) + 1, 1)
 
 
 @pytest.mark.parametrize("is_own_batch", [True, False])
@@ -221,18 +221,18 @@ def test_buffers_that_workers_change_differently_outside_steps_are_told(is_own_b
 
     with warnings_told() as told:
         trained(TriesModel, 2)
-    assert (one_hash.buffers_differ(1) in told) == is_own_batch
+    assert (determinism_errors.buffers_differ(1) in told) == is_own_batch
 
 
 def test_machine_that_rounds_differently_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote_seat, "arithmetic", lambda: "an abacus")
+    monkeypatch.setattr(remote_runtime, "arithmetic", lambda: "an abacus")
     with warnings_told() as told:
         trained(Script, 2, elsewhere=True)
     assert any("worker 1 computes other batches" in text and "an abacus" in text for text in told)
 
 
 def test_machine_that_rounds_differently_cannot_be_audited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote_seat, "arithmetic", lambda: "an abacus")
+    monkeypatch.setattr(remote_runtime, "arithmetic", lambda: "an abacus")
     with pytest.raises(ConfigError, match="its machine rounds differently"):
         trained(Script, 2, elsewhere=True, audit=0.1)
 
@@ -291,7 +291,7 @@ def test_audit_names_a_worker_that_flips_one_bit_once_and_the_result_is_right(wo
     assert wrong is not None
     with warnings_told() as told:
         assert trained(flipping(range(1, 2), wrong, times=1), workers, audit=1.0) == trained(RIGHT, 1)
-    assert findings(told) == [one_hash.computes_wrongly(wrong, wrong, 1, is_last=False)]
+    assert findings(told) == [determinism_errors.computes_wrongly(wrong, wrong, 1, is_last=False)]
 
 
 def test_worker_that_is_always_wrong_is_named_twice_and_then_gets_no_batch() -> None:
@@ -312,4 +312,4 @@ def test_worker_that_is_always_wrong_is_named_twice_and_then_gets_no_batch() -> 
 def test_two_workers_of_which_one_is_always_wrong_are_both_named() -> None:
     with warnings_told() as told:
         trained(flipping(range(1, 2)), 2, audit=1.0)
-    assert findings(told) == [one_hash.disputed([0, 1], AUDITED[0] or 0, 1)]
+    assert findings(told) == [determinism_errors.disputed([0, 1], AUDITED[0] or 0, 1)]

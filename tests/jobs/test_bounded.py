@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.paces import Bounded
-from tests.support.jobs.driver import local_seat
+from tests.support.jobs.driver import local_runtime
 from tests.support.jobs.pacing import Counts, Turns, drawn, on_workers, scheduled, small_parts
 
 SCHEDULE = st.lists(st.integers(0, 11), min_size=1, max_size=30)
@@ -33,11 +33,11 @@ def test_a_reader_sees_all_updates_but_the_newest_and_clocks_stay_within_the_bou
     def body(run: Any) -> list[int]:
         counts = Counts(workers)
         _, loader = run.wrap(counts.optimizer, DataLoader(TensorDataset(torch.arange(float(samples)))))
-        board, clocks = local_seat(run).context.board, local_seat(run).exchanges[0].memory.clocks
+        run_state, clocks = local_runtime(run).context.run_state, local_runtime(run).dist_optimizers[0].memory.clocks
         with scheduled(run, turns):
             for step, _ in enumerate(loader):
                 seen, at = counts.seen, list(clocks)
-                behind = [w for w in range(workers) if not board.parked[w] and not board.gone[w]]
+                behind = [w for w in range(workers) if not run_state.parked[w] and not run_state.gone[w]]
                 assert at[run.rank] == step == seen[run.rank]
                 assert all(step - at[w] <= bound for w in behind), (step, at)
                 for w in range(workers):
@@ -61,10 +61,10 @@ def test_the_fastest_worker_waits_until_the_slowest_has_stepped(bound: int, serv
     def body(run: Any) -> list[int]:
         counts = Counts(2)
         run.wrap(counts.optimizer)
-        board, clocks = local_seat(run).context.board, local_seat(run).exchanges[0].memory.clocks
+        run_state, clocks = local_runtime(run).context.run_state, local_runtime(run).dist_optimizers[0].memory.clocks
         found: list[int] = []
         if run.rank == 0:
-            wait = board.wait
+            wait = run_state.wait
 
             def told(ask: Any) -> Any:
                 if clocks[0] > clocks[1] + bound:
@@ -72,7 +72,7 @@ def test_the_fastest_worker_waits_until_the_slowest_has_stepped(bound: int, serv
                     stuck.set()
                 return wait(ask)
 
-            board.wait = told
+            run_state.wait = told
         else:
             assert stuck.wait(60)
         for _ in range(6):
@@ -90,10 +90,10 @@ def test_a_waiting_worker_goes_on_when_the_bound_is_doubled() -> None:
     def body(run: Any) -> list[int]:
         counts = Counts(2)
         run.wrap(counts.optimizer)
-        board, clocks = local_seat(run).context.board, local_seat(run).exchanges[0].memory.clocks
+        run_state, clocks = local_runtime(run).context.run_state, local_runtime(run).dist_optimizers[0].memory.clocks
         found: list[int] = []
         if run.rank == 0:
-            wait = board.wait
+            wait = run_state.wait
 
             def told(ask: Any) -> Any:
                 if len(found) < 2 and clocks[0] > clocks[1] + (2 << len(found)):
@@ -101,11 +101,11 @@ def test_a_waiting_worker_goes_on_when_the_bound_is_doubled() -> None:
                     waits[len(found) - 1].set()
                 return wait(ask)
 
-            board.wait = told
+            run_state.wait = told
         else:
             assert waits[0].wait(60)
-            board.doublings = 1
-            board.wake_all()
+            run_state.doublings = 1
+            run_state.wake_all()
             assert waits[1].wait(60)
         for _ in range(8):
             counts.bring(run.rank)
@@ -179,7 +179,7 @@ def test_nobody_waits_for_the_steps_of_a_past_pass(bound: int, servers: int) -> 
     def body(run: Any) -> list[int]:
         counts, begun = Counts(2), []
         _, loader = run.wrap(counts.optimizer, DataLoader(TensorDataset(torch.arange(10.0))))
-        clocks = local_seat(run).exchanges[0].memory.clocks
+        clocks = local_runtime(run).dist_optimizers[0].memory.clocks
         for _ in range(3):
             for number, _ in enumerate(loader):
                 if number == 0:

@@ -6,8 +6,8 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.paces import Bounded
-from paceline.protocol.rounds import Waiting
-from tests.support.jobs.driver import local_seat
+from paceline.protocol.sync_steps import Waiting
+from tests.support.jobs.driver import local_runtime
 from tests.support.jobs.pacing import Counts, on_workers
 
 
@@ -18,8 +18,8 @@ def test_a_worker_that_may_step_has_all_updates_that_the_bound_requires() -> Non
     def body(run: Any) -> list[int]:
         counts = Counts(2)
         run.wrap(counts.optimizer)
-        board, memory = local_seat(run).context.board, local_seat(run).exchanges[0].memory
-        wait = board.wait
+        run_state, memory = local_runtime(run).context.run_state, local_runtime(run).dist_optimizers[0].memory
+        wait = run_state.wait
 
         def slow(ask: Any) -> Any:
             answer = wait(ask)
@@ -29,7 +29,7 @@ def test_a_worker_that_may_step_has_all_updates_that_the_bound_requires() -> Non
 
         counts.bring(run.rank)
         if run.rank == 0:
-            board.wait = slow
+            run_state.wait = slow
         else:
             wait(lambda: (memory.log.version == 1 and min(memory.applied) >= memory.log.appended) or Waiting(2, "held"))
         counts.optimizer.step()
@@ -46,18 +46,18 @@ def test_a_clock_catches_up_to_the_past_pass_only() -> None:
     def body(run: Any) -> list[int]:
         counts, begun = Counts(2), []
         _, loader = run.wrap(counts.optimizer, DataLoader(TensorDataset(torch.arange(6.0))))
-        board, memory = local_seat(run).context.board, local_seat(run).exchanges[0].memory
-        wait = board.wait
+        run_state, memory = local_runtime(run).context.run_state, local_runtime(run).dist_optimizers[0].memory
+        wait = run_state.wait
 
         def slow(ask: Any) -> Any:
             answer = wait(ask)
-            if board.parked[1]:
+            if run_state.parked[1]:
                 wait(lambda: memory.clocks[0] >= 4 or Waiting(0, "held"))
             return answer
 
         for number in range(2):
             if run.rank == 1:
-                board.wait = slow
+                run_state.wait = slow
             for index, _ in enumerate(loader):
                 if index == 0:
                     begun.append(memory.clocks[run.rank])

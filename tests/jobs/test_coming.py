@@ -17,7 +17,7 @@ from paceline.config import ASSIGNMENTS
 from paceline.paces import Async, Bounded, Pace, Quorum
 from tests.support.jobs.batch_readers import ahead, kept, skipping
 from tests.support.jobs.batch_readers import train as train_with_reader
-from tests.support.jobs.driver import local_seat, run_job
+from tests.support.jobs.driver import local_runtime, run_job
 from tests.support.jobs.regression import assert_close, loss_of, make_data, make_model
 from tests.support.jobs.sample_counts import EPOCHS, LOADERS, Stream, assert_counted, count
 
@@ -36,8 +36,8 @@ class Looking:
     def wrap(self, *items: Any) -> Any:
         wrapped = self._run.wrap(*items)
         loader = wrapped[-1] if len(items) > 1 else wrapped
-        dealing = getattr(loader, "_paceline", loader)
-        dealing.coming, dealing.seen = lambda batch: self._note("c", batch), lambda batch: self._note("s", batch)
+        sharder = getattr(loader, "_paceline", loader)
+        sharder.coming, sharder.seen = lambda batch: self._note("c", batch), lambda batch: self._note("s", batch)
         return wrapped
 
     def _note(self, kind: str, batch: Any) -> Any:
@@ -193,7 +193,7 @@ def test_a_lease_begins_when_the_script_gets_its_batch(loader: str, elsewhere: b
         for _ in batches:
             weight.grad = torch.ones(1)
             optimizer.step()
-            places.append(local_seat(run).passes.where()[1])
+            places.append(local_runtime(run).passes.position()[1])
         return places
 
     assert run_job(body, workers=1, pace=Async(), assign="lease", elsewhere=elsewhere) == [[1, 2, 3, 4]]
@@ -228,8 +228,8 @@ def test_after_a_break_another_worker_gets_the_batch_that_was_read_ahead(loader:
             if run.is_main:
                 break
         run.barrier()
-        exchange = local_seat(run).exchanges[0]
-        exchange.refresh()
-        return exchange.parameters[0].detach().clone()
+        dist_optimizer = local_runtime(run).dist_optimizers[0]
+        dist_optimizer.refresh()
+        return dist_optimizer.parameters[0].detach().clone()
 
     assert_counted(run_job(body, pace=Async(), assign="lease"), 1)

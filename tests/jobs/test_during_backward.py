@@ -9,14 +9,14 @@ import pytest
 import torch
 from torch import nn, optim
 
-from paceline.engine.exchange.during_backward import Buckets, DuringBackward
+from paceline.core.exchange.overlapped_allreduce import Buckets, OverlappedAllReduce
 from tests.support.jobs.driver import run_job
 
 
-def prepare(model: nn.Module) -> tuple[DuringBackward, list[torch.Tensor]]:
+def prepare(model: nn.Module) -> tuple[OverlappedAllReduce, list[torch.Tensor]]:
     """Takes one step without, and expects the next one to be like it."""
     parameters, started = list(model.parameters()), []
-    early = DuringBackward(parameters)
+    early = OverlappedAllReduce(parameters)
     model(torch.ones(1, 2)).sum().backward()
     assert early.is_final()
     early.reset_buckets()

@@ -18,8 +18,8 @@ from torch import nn, optim
 
 from paceline.config import ASSIGNMENTS
 from paceline.paces import Async, Bounded, Local, Pace, Quorum, Sync
-from paceline.protocol.rounds import Waiting
-from tests.support.jobs.driver import local_seat, run_job
+from paceline.protocol.sync_steps import Waiting
+from tests.support.jobs.driver import local_runtime, run_job
 from tests.support.jobs.sample_counts import EPOCHS, LOADERS, assert_counted, count
 
 Slow = dict[int, int]  # worker -> how many batches of the others' it lets pass before its own
@@ -117,7 +117,7 @@ def test_batches_that_a_quorum_of_two_drops_come_again(assign: str) -> None:
             weight.grad = torch.zeros_like(weight)
             weight.grad[batch.long()] = -1.0
             optimizer.step()
-        counted.append(run.worker.seat.step_number)
+        counted.append(run.worker.runtime.step_number)
         return weight.detach().clone()
 
     weights = run_job(body, workers=3, pace=Quorum(2), assign=assign)
@@ -180,26 +180,28 @@ def test_a_worker_without_batches_waits_while_others_still_train() -> None:
     def body(run: Any) -> torch.Tensor:
         weight = nn.Parameter(torch.zeros(samples, dtype=torch.float64))
         optimizer, loader = run.wrap(optim.SGD([weight], lr=1.0), LOADERS["in order"](samples, 2))
-        context = local_seat(run).context
+        context = local_runtime(run).context
         if run.is_main:
             sum(float(batch.sum()) for (batch,) in loader)
-            context.ring()
+            context.notify()
             may_look.wait()
         else:
-            context.board.wait(lambda: None if context.board.evaluated[0] else Waiting(0, "it reads the loader"))
+            context.run_state.wait(
+                lambda: None if context.run_state.evaluated[0] else Waiting(0, "it reads the loader")
+            )
         for number, (batch,) in enumerate(loader, 1):
             weight.grad = torch.zeros_like(weight)
             weight.grad[batch.long()] = -1.0
             if number == samples // 2:  # all but this one count
                 may_look.set()
-                context.board.wait(
-                    lambda: None if context.board.parked[0] or has_looked.is_set() else Waiting(0, "it is to look")
+                context.run_state.wait(
+                    lambda: None if context.run_state.parked[0] or has_looked.is_set() else Waiting(0, "it is to look")
                 )
             optimizer.step()
         found = weight.detach().clone()
         if run.is_main:
             has_looked.set()
-            context.ring()
+            context.notify()
         return found
 
     assert_counted(run_job(body, workers=2, pace=Async(), assign="lease"), 1)

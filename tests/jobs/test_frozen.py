@@ -140,7 +140,7 @@ def test_a_frozen_body_is_not_in_the_exchange() -> None:
         model[0].requires_grad_(False)
         optimizer = all_given(model)
         run.wrap(model, optimizer)
-        return run.worker.exchanges[0].spec.table.values, len(optimizer.state_dict()["param_groups"][0]["params"])
+        return run.worker.dist_optimizers[0].spec.table.numel, len(optimizer.state_dict()["param_groups"][0]["params"])
 
     assert run_job(body) == [(301, 4)] * 2
 
@@ -172,6 +172,6 @@ def test_frozen_parameters_that_are_equal_on_all_hosts_are_not_sent() -> None:
         for parameter in model.parameters():
             parameter.fill_(0.5)
         run.wrap(model)
-        return int(run.worker.seat.line.mail.received_bytes)
+        return int(run.worker.runtime.line.inbox.received_bytes)
 
     assert max(run_job(body, elsewhere=True, hosts=("b", "c"))) < 300 * 300

@@ -16,12 +16,12 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.engine.exchange import process_groups
-from paceline.engine.exchange.during_backward import Buckets
-from paceline.engine.exchange.process_groups import ProcessGroups, Way, choose_way
-from paceline.engine.exchange.spec import compare
+from paceline.core.exchange import process_groups
+from paceline.core.exchange.overlapped_allreduce import Buckets
+from paceline.core.exchange.process_groups import ProcessGroups, ReduceBackend, choose_way
+from paceline.core.exchange.spec import compare
 from paceline.errors import ConfigError, HostError
-from tests.support.jobs.driver import local_seat, run_job
+from tests.support.jobs.driver import local_runtime, run_job
 from tests.support.slot_specs import make_spec, make_table
 
 X = torch.randn(22, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
@@ -127,7 +127,7 @@ def test_groups_outlive_epochs_in_which_some_workers_have_no_last_batch() -> Non
 
     def body(run: Any) -> int:
         train(None, 1)(run)
-        return int(local_seat(run).exchanges[0].memory.versions[0])
+        return int(local_runtime(run).dist_optimizers[0].memory.versions[0])
 
     for workers in (2, 4):
         assert run_job(body, workers=workers) == [0] * workers
@@ -205,7 +205,7 @@ def test_workers_know_how_many_gpus_they_have_together() -> None:
 
     def body(run: Any) -> tuple[int, int]:
         run.wrap(optim.SGD([nn.Parameter(torch.ones(3))], lr=0.1))
-        count = local_seat(run).collectives.count
+        count = local_runtime(run).collectives.count
         return count(f"GPU {run.rank}"), count("GPU 0" if run.rank else "")
 
     assert run_job(body, workers=3) == [(3, 1)] * 3
@@ -214,18 +214,18 @@ def test_workers_know_how_many_gpus_they_have_together() -> None:
 @pytest.mark.parametrize(
     ("asked", "workers", "gpus", "obstacle", "way"),
     [
-        ("", 2, 0, "", Way()),
-        ("", 2, 0, "parameter servers", Way()),  # nobody expects NCCL on CPUs
-        ("", 2, 2, "", Way("nccl")),
-        ("", 2, 1, "", Way("", "no NCCL: 1 GPU for 2 workers")),
-        ("", 2, 2, "parameter servers", Way("", "no NCCL: parameter servers")),
-        ("off", 2, 2, "", Way("", "no NCCL: PACELINE_GROUPS=off")),
-        ("gloo", 2, 0, "", Way("gloo")),
-        ("gloo", 2, 0, "sparse gradients", Way("", "no gloo: sparse gradients")),
+        ("", 2, 0, "", ReduceBackend()),
+        ("", 2, 0, "parameter servers", ReduceBackend()),  # nobody expects NCCL on CPUs
+        ("", 2, 2, "", ReduceBackend("nccl")),
+        ("", 2, 1, "", ReduceBackend("", "no NCCL: 1 GPU for 2 workers")),
+        ("", 2, 2, "parameter servers", ReduceBackend("", "no NCCL: parameter servers")),
+        ("off", 2, 2, "", ReduceBackend("", "no NCCL: PACELINE_GROUPS=off")),
+        ("gloo", 2, 0, "", ReduceBackend("gloo")),
+        ("gloo", 2, 0, "sparse gradients", ReduceBackend("", "no gloo: sparse gradients")),
     ],
 )
 def test_the_way_of_gradients_has_a_reason(
-    asked: str, workers: int, gpus: int, obstacle: str, way: Way, monkeypatch: pytest.MonkeyPatch
+    asked: str, workers: int, gpus: int, obstacle: str, way: ReduceBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PACELINE_GROUPS", asked)
     assert choose_way(workers, gpus, obstacle) == way

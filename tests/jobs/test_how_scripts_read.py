@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from paceline.errors import ConfigError
 from paceline.paces import Pace, parse_pace
-from tests.support.jobs.driver import local_seat, run_job
+from tests.support.jobs.driver import local_runtime, run_job
 
 every_pace = pytest.mark.parametrize("pace", [parse_pace("sync"), parse_pace("async"), parse_pace("local:2")], ids=str)
 
@@ -332,8 +332,8 @@ def test_what_is_trained_on_is_not_taken_for_an_evaluation(how: str) -> None:
             pairs = zip(one, other, strict=False) if how == "side by side" else [(next(iter(one)), next(iter(other)))]
             for (a,), (b,) in pairs:
                 weight.step(a + b)
-        local_seat(run).passes.count_taken()
-        return 1 in local_seat(run).context.board.evaluated[:2]
+        local_runtime(run).passes.count_taken()
+        return 1 in local_runtime(run).context.run_state.evaluated[:2]
 
     assert run_job(body) == [False, False]
 
@@ -372,11 +372,11 @@ def test_a_worker_without_batches_waits_for_one_that_evaluates_within_its_pass(p
     passed = [0, 0]
 
     def body(run: Any) -> None:
-        weight, board = Weight(), local_seat(run).context.board
+        weight, run_state = Weight(), local_runtime(run).context.run_state
         weight.optimizer, loader, evaluation = run.wrap(weight.optimizer, numbers(3 * run.rank), numbers(0))
         for epoch in range(2):
             for (batch,) in loader:
-                while not (epoch or board.parked[0]):
+                while not (epoch or run_state.parked[0]):
                     pass
                 weight.step(batch)
                 assert not list(evaluation)

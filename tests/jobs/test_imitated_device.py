@@ -10,10 +10,10 @@ import torch
 from torch import nn, optim
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from paceline.engine.exchange import data_access
+from paceline.core.exchange import data_access
 from paceline.paces import Async, Bounded, Local, Pace, Quorum, Sync
 from tests.support.jobs.device_training import PACES, adam, train
-from tests.support.jobs.driver import local_seat, run_job
+from tests.support.jobs.driver import local_runtime, run_job
 from tests.support.jobs.imitated_device import DEVICE, Gloo, waits
 
 MIXED = ("cpu", DEVICE)  # worker 0 trains on the CPU
@@ -77,9 +77,9 @@ def steps_with_state(device: str, make: Callable[[list[nn.Parameter]], optim.Opt
         step()
         run.wrap(optimizer)
         step()
-        (exchange,), keeper, tensors = local_seat(run).exchanges, local_seat(run).keeper, {}
-        document = keeper.state([exchange], tensors)
-        keeper.load(document, {name: value.cpu() for name, value in tensors.items()}, [exchange])
+        (dist_optimizer,), keeper, tensors = local_runtime(run).dist_optimizers, local_runtime(run).keeper, {}
+        document = keeper.state([dist_optimizer], tensors)
+        keeper.load(document, {name: value.cpu() for name, value in tensors.items()}, [dist_optimizer])
         step()
         devices = {key: value.device.type for key, value in optimizer.state[weight].items() if torch.is_tensor(value)}
         return weight.detach().cpu(), devices
@@ -121,7 +121,7 @@ def test_a_worker_that_helps_another_needs_no_more_memory_on_its_device() -> Non
         weight.grad = torch.ones_like(weight)
         optimizer.step()
         with Clones() as clones:
-            local_seat(run).exchanges[0].rounds.store()
+            local_runtime(run).dist_optimizers[0].rounds.store()
         return clones.count
 
     assert run_job(body) == [0, 0]

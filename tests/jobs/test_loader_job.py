@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from paceline.errors import ConfigError
 from paceline.paces import Async, Local
-from paceline.protocol.rounds import Waiting
-from tests.support.jobs.driver import local_seat, run_job
+from paceline.protocol.sync_steps import Waiting
+from tests.support.jobs.driver import local_runtime, run_job
 
 
 def numbers(count: int, batch_size: int = 1, **options: Any) -> DataLoader[Any]:
@@ -44,13 +44,13 @@ _asked: dict[int, dict[int, Callable[[], Any]]] = {}  # by job: what each of its
 
 def watch(run: Any) -> None:
     """Raises Stuck instead of hanging, once every worker waits at the end of a pass and none may continue."""
-    board, rank = local_seat(run).context.board, run.rank
-    waiting = _asked.setdefault(id(local_seat(run).context.job), {})
-    wait = board.wait
+    run_state, rank = local_runtime(run).context.run_state, run.rank
+    waiting = _asked.setdefault(id(local_runtime(run).context.job), {})
+    wait = run_state.wait
 
     def standing() -> list[Callable[[], Any]] | None:
-        here = [waiting.get(worker) for worker in range(board.workers) if not board.gone[worker]]
-        parked = all(board.parked[worker] for worker in range(board.workers) if not board.gone[worker])
+        here = [waiting.get(worker) for worker in range(run_state.workers) if not run_state.gone[worker]]
+        parked = all(run_state.parked[worker] for worker in range(run_state.workers) if not run_state.gone[worker])
         return here if parked and all(ask is not None and isinstance(ask(), Waiting) for ask in here) else None
 
     def watched_wait(ask: Any) -> Any:
@@ -67,7 +67,7 @@ def watch(run: Any) -> None:
         finally:
             waiting.pop(rank, None)
 
-    board.wait = watched_wait
+    run_state.wait = watched_wait
 
 
 # --- evaluation ---

@@ -13,7 +13,7 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.paces import Local, Sync
-from tests.support.jobs.driver import local_seat
+from tests.support.jobs.driver import local_runtime
 from tests.support.jobs.pacing import (
     CASES,
     OPTIMIZERS,
@@ -56,7 +56,7 @@ class DiLoCo:
         return [s - self._lr * (d + mu * m) for s, d, m in zip(shared, mean, self._buffer, strict=True)]
 
 
-def by_hand(
+def manually(
     common: nn.Module,
     make: Make,
     batches: list[Any],
@@ -113,7 +113,7 @@ def test_averaging_after_every_step_of_sgd_is_sync(workers: int, servers: int, s
 def test_averaging_is_the_mean_by_samples_of_what_the_workers_came_to(name: str, servers: int, every: int) -> None:
     """Each with an optimizer of its own, whose state it keeps; a period ends early at the end of a pass."""
     workers, model, data, make = 2, make_model(), make_data(UNEVEN), OPTIMIZERS[name]
-    expected = by_hand(model, make, batches_of(data, BATCH), workers, every, Averaging(), epochs=2)
+    expected = manually(model, make, batches_of(data, BATCH), workers, every, Averaging(), epochs=2)
     body = train(model, make, data, batch=BATCH, epochs=2)
     results = on_workers(body, workers=workers, servers=servers, pace=Local(every))
     for result in results:
@@ -126,7 +126,7 @@ def test_averaging_is_the_mean_by_samples_of_what_the_workers_came_to(name: str,
 @pytest.mark.parametrize("servers", [0, 1, 3])
 def test_more_workers_average_too(workers: int, servers: int) -> None:
     model, data, make = make_model(), make_data(UNEVEN + BATCH * 4), OPTIMIZERS["momentum"]
-    expected = by_hand(model, make, batches_of(data, BATCH), workers, 2, Averaging(), epochs=3)
+    expected = manually(model, make, batches_of(data, BATCH), workers, 2, Averaging(), epochs=3)
     body = train(model, make, data, batch=BATCH, epochs=3)
     with small_parts():
         for result in on_workers(body, workers=workers, servers=servers, pace=Local(2)):
@@ -139,16 +139,16 @@ def test_all_workers_double_their_steps_after_the_same_average(workers: int, ser
     """They are doubled while worker 0 is in its second period, and halved again while it is in its third."""
     model, make = make_model(), OPTIMIZERS["momentum"]
     data = make_data(BATCH * 12 * workers)
-    expected = by_hand(model, make, batches_of(data, BATCH), workers, [2, 2, 4, 2, 2], Averaging())
+    expected = manually(model, make, batches_of(data, BATCH), workers, [2, 2, 4, 2, 2], Averaging())
 
     def body(run: Any) -> Tensors:
         own = copy.deepcopy(model)
         optimizer = make(own.parameters())
         own, optimizer, loader = run.wrap(own, optimizer, DataLoader(data, batch_size=BATCH))
-        board = local_seat(run).context.board
+        run_state = local_runtime(run).context.run_state
         for step, batch in enumerate(loader):
             if run.rank == 0 and step in (3, 5):
-                board.doublings = int(step == 3)
+                run_state.doublings = int(step == 3)
             gradient(own, optimizer, batch)
             optimizer.step()
         return parameters(own)
@@ -176,7 +176,7 @@ def test_one_worker_that_averages_with_nobody_is_the_plain_loop(name: str, serve
 def test_nesterov_is_diloco(name: str, workers: int, servers: int, lr: float, momentum: float) -> None:
     """There are several rounds, so that the momentum counts. Some workers are not in the last round of a pass."""
     model, data, make = make_model(), make_data(UNEVEN), OPTIMIZERS[name]
-    expected = by_hand(model, make, batches_of(data, BATCH), workers, 2, DiLoCo(lr, momentum), epochs=2)
+    expected = manually(model, make, batches_of(data, BATCH), workers, 2, DiLoCo(lr, momentum), epochs=2)
     body = train(model, make, data, batch=BATCH, epochs=2)
     results = on_workers(body, workers=workers, servers=servers, pace=Local(2, lr, momentum))
     for result in results:

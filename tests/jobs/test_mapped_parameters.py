@@ -10,12 +10,12 @@ import pytest
 import torch
 from torch import nn, optim
 
-from paceline.engine.exchange.mapped_parameters import MappedParameters, can_map
-from paceline.memory import segment
-from paceline.memory.private_pages import PrivatePages
-from paceline.params.table import tabulate
+from paceline.core.exchange.mapped_parameters import MappedParameters, can_map
+from paceline.core.params.flat_layout import tabulate
 from paceline.run.session import Run
-from tests.support.jobs.driver import local_seat, run_job
+from paceline.system import segment
+from paceline.system.copy_on_write import PrivatePages
+from tests.support.jobs.driver import local_runtime, run_job
 
 pytestmark = [
     pytest.mark.local_workers,
@@ -39,7 +39,7 @@ def _train(model: nn.Module, optimizer: optim.Optimizer, steps: int) -> torch.Te
 
 
 def _own_bytes(run: Run) -> int:
-    mapped = local_seat(run).exchanges[0].replica.mapped
+    mapped = local_runtime(run).dist_optimizers[0].replica.mapped
     assert mapped is not None
     return sum(stop - start for start, stop in mapped._pages.written())
 
@@ -63,7 +63,7 @@ def test_worker_has_no_copy_of_parameters_that_its_script_leaves_alone() -> None
 def test_parameters_are_copies_where_others_step_while_the_script_reads(options: dict[str, Any]) -> None:
     def body(run: Run) -> object:
         run.wrap(*_made())
-        return local_seat(run).exchanges[0].replica.mapped
+        return local_runtime(run).dist_optimizers[0].replica.mapped
 
     assert run_job(body, **options) == [None, None]
 

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.engine.steps.metrics import ROW, Merger, Row
+from paceline.core.steps.metrics import ROW, Merger, Row
 from paceline.events import Metric, is_after_epoch
 from paceline.paces import Async, Bounded, Local, Pace, Quorum, Sync
-from tests.support.jobs.driver import local_seat, run_job
+from tests.support.jobs.driver import local_runtime, run_job
 
 
 def row(step: int, contributors: int = 1, **values: Any) -> bytes:
@@ -103,7 +103,7 @@ def test_every_worker_knows_how_many_samples_a_round_has(pace: Pace, known: list
         for (x,) in loader:
             model(x).sum().backward()
             optimizer.step()
-            found.append(local_seat(run).progress.row.round_samples)
+            found.append(local_runtime(run).progress.row.round_samples)
         return found
 
     assert run_job(body, pace=pace) == [known, known]
@@ -147,7 +147,7 @@ def test_where_a_log_orders_steps_the_board_counts_the_samples_that_were_trained
                 model(x).sum().backward()
                 optimizer.step()
         run.barrier()
-        boards.append(sum(local_seat(run).context.board.trained_samples))
+        boards.append(sum(local_runtime(run).context.run_state.trained_samples))
 
     run_job(body, pace=pace)
     assert boards == [80, 80]

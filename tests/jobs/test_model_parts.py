@@ -10,13 +10,13 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from paceline.columns.columns_module import Columns
-from paceline.columns.model_parts import ModelParts, delete_unused
-from paceline.columns.party import Party
-from paceline.columns.party_lines import LocalSockets
-from paceline.columns.party_ports import PartyDoor
-from paceline.columns.party_process import PartyProcess
 from paceline.errors import ConfigError
+from paceline.extensions.columns.columns_module import Columns
+from paceline.extensions.columns.party import Party
+from paceline.extensions.columns.party_channels import LocalSockets
+from paceline.extensions.columns.party_endpoints import PartyEndpoint
+from paceline.extensions.columns.party_process import PartyProcess
+from paceline.extensions.columns.submodel_files import ModelParts, delete_unused
 from paceline.run import weight_files
 from paceline.run.session import Run
 from tests.support.jobs.driver import run_job
@@ -24,14 +24,14 @@ from tests.support.jobs.driver import run_job
 KEYS = list(range(20))
 
 
-def office(folder: Path, width: int = 4, tell: Callable[[str], None] = print) -> Callable[[PartyDoor], None]:
+def office(directory: Path, width: int = 4, tell: Callable[[str], None] = print) -> Callable[[PartyEndpoint], None]:
     """Another owner's process, whose net begins anew each time."""
 
-    def live(door: PartyDoor) -> None:
+    def live(endpoint: PartyEndpoint) -> None:
         features = torch.randn(20, 3, generator=torch.Generator().manual_seed(1))
         net = nn.Sequential(nn.Linear(3, width), nn.BatchNorm1d(width), nn.Linear(width, 2))
-        party = Party(door.name, Columns(keys=[KEYS], features=features, net=net), folder, secret=b"secret")
-        PartyProcess(party, LocalSockets(door.launch), (door.host, door.ports[0]), tell, 10.0).run()
+        party = Party(endpoint.name, Columns(keys=[KEYS], features=features, net=net), directory, secret=b"secret")
+        PartyProcess(party, LocalSockets(endpoint.launch), (endpoint.host, endpoint.ports[0]), tell, 10.0).run()
 
     return live
 
@@ -97,11 +97,11 @@ def test_saved_model_predicts_the_next_day_what_it_predicted_after_training(
 
 
 @pytest.mark.parametrize(
-    ("folder", "width", "says"),
+    ("directory", "width", "says"),
     [("elsewhere", 4, "saved weights for this model are missing"), ("office", 5, "the data owner's net does not fit")],
 )
 def test_part_that_does_not_belong_to_the_model_is_refused(
-    tmp_path: Path, trained: tuple[dict[str, Any], list[float]], folder: str, width: int, says: str
+    tmp_path: Path, trained: tuple[dict[str, Any], list[float]], directory: str, width: int, says: str
 ) -> None:
     told: list[str] = []
 
@@ -110,7 +110,7 @@ def test_part_that_does_not_belong_to_the_model_is_refused(
         with pytest.raises(ConfigError, match=re.escape(says)):
             model.load_state_dict(trained[0])
 
-    run_job(load, workers=1, parties={"weather": office(tmp_path / folder, width, told.append)})
+    run_job(load, workers=1, parties={"weather": office(tmp_path / directory, width, told.append)})
     assert "If this process is killed, start it again within 60 s" in told[0]
     assert says in told[1]
 

@@ -18,9 +18,9 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.paces import Async, Bounded, Local, Pace, Quorum, Sync
-from paceline.protocol.rounds import Waiting
 from paceline.protocol.stopping import CHECK_ROUNDS
-from tests.support.jobs.driver import local_seat
+from paceline.protocol.sync_steps import Waiting
+from tests.support.jobs.driver import local_runtime
 from tests.support.jobs.pacing import (
     CASES,
     OPTIMIZERS,
@@ -87,9 +87,9 @@ def script(
                     weight.grad = torch.full_like(weight, -1.0)
                     if turns is not None:
                         turns.take(run.rank)
-                    before = run.worker.seat.over
+                    before = run.worker.runtime.finished
                     optimizer.step()
-                    if before or local_seat(run).progress.batch_dropped:  # then the batch comes again
+                    if before or local_runtime(run).progress.batch_dropped:  # then the batch comes again
                         continue
                     seen.steps[-1] += 1
                     leaving = leaves(run.rank, number, seen.steps[-1] - 1)
@@ -98,7 +98,7 @@ def script(
                         return seen
                     if leaving == "the pass":
                         break
-        seen.weight, seen.over = weight.tolist(), run.worker.seat.over
+        seen.weight, seen.over = weight.tolist(), run.worker.runtime.finished
         return seen
 
     return body
@@ -221,14 +221,14 @@ def test_ctrl_c_ends_training_for_all(servers: int, pace: Pace) -> None:
     def body(run: Any) -> str:
         def interrupt(rank: int, number: int, index: int) -> str:
             if rank == 1 and index == 3:
-                local_seat(run).context.board.set_interrupt()
+                local_runtime(run).context.run_state.set_interrupt()
             return ""
 
         try:
             script(1, 2000, leaves=interrupt)(run)
         except KeyboardInterrupt:
             return "interrupted"
-        return "over" if run.worker.seat.over else "not ended"
+        return "over" if run.worker.runtime.finished else "not ended"
 
     results = on_workers(body, servers=servers, pace=pace)
     assert "interrupted" in results
@@ -248,7 +248,7 @@ def test_all_workers_have_the_same_parameters_after_ctrl_c(servers: int, pace: P
                 weight.grad = torch.full_like(weight, -1.0)
                 optimizer.step()
                 if (run.rank, index) == (1, 3):
-                    local_seat(run).context.board.set_interrupt()
+                    local_runtime(run).context.run_state.set_interrupt()
         return weight.tolist()
 
     results = on_workers(body, workers=3, servers=servers, pace=pace)
@@ -337,10 +337,10 @@ def test_worker_that_begins_when_training_has_ended_has_the_same_parameters(serv
 
     def body(run: Any) -> Seen:
         if run.rank == 1:
-            board, collectives = local_seat(run).context.board, local_seat(run).collectives
+            run_state, collectives = local_runtime(run).context.run_state, local_runtime(run).collectives
             is_filled = collectives._is_filled  # called before the worker copies the parameters for the first time
             collectives._is_filled = lambda: (
-                is_filled() and board.wait(lambda: max(board.ended) > 0 or Waiting(board.common, "held"))
+                is_filled() and run_state.wait(lambda: max(run_state.ended) > 0 or Waiting(run_state.common, "held"))
             )
         return script(2, 40)(run)
 
@@ -386,7 +386,7 @@ def test_without_a_loader_all_workers_see_the_last_push_when_steps_are_done(
         optimizer = optim.SGD([weight], lr=1.0)
         run.wrap(optimizer)
         with scheduled(run, turns):
-            while not run.worker.seat.over:
+            while not run.worker.runtime.finished:
                 weight.grad = torch.full_like(weight, -1.0)
                 turns.take(run.rank)
                 optimizer.step()

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from paceline.paces import Bounded, Pace, Quorum
-from paceline.protocol.rounds import Waiting
-from tests.support.jobs.driver import local_seat
+from paceline.protocol.sync_steps import Waiting
+from tests.support.jobs.driver import local_runtime
 from tests.support.jobs.pacing import Counts, on_workers
 
 
@@ -15,10 +15,10 @@ def test_ctrl_c_interrupts_the_script_of_a_worker_that_waits(pace: Pace) -> None
     def body(run: Any) -> str:
         counts = Counts(2)
         run.wrap(counts.optimizer)
-        board, memory = local_seat(run).context.board, local_seat(run).exchanges[0].memory
+        run_state, memory = local_runtime(run).context.run_state, local_runtime(run).dist_optimizers[0].memory
         if run.rank == 1:
-            board.wait(lambda: memory.pushed[0] == 1 or Waiting(board.common, "held"))
-            board.set_interrupt()
+            run_state.wait(lambda: memory.pushed[0] == 1 or Waiting(run_state.common, "held"))
+            run_state.set_interrupt()
         try:
             for _ in range(5):
                 counts.bring(run.rank)

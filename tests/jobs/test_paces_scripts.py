@@ -11,8 +11,8 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.paces import Async, Bounded, Local, Pace, Quorum
-from paceline.protocol.log import Entry
-from tests.support.jobs.driver import local_seat
+from paceline.protocol.update_log import Entry
+from tests.support.jobs.driver import local_runtime
 from tests.support.jobs.pacing import (
     OPTIMIZERS,
     Tensors,
@@ -255,7 +255,7 @@ def test_settings_of_a_push_are_those_of_its_worker(servers: int, pace: Pace) ->
                 optimizer.step()
                 if run.rank == 1:
                     optimizer.param_groups[0]["lr"] /= 2
-            local_seat(run).leave_run()
+            local_runtime(run).leave_run()
         return weight.item()
 
     last = min(on_workers(body, servers=servers, pace=pace))
@@ -296,7 +296,7 @@ def test_a_step_that_an_overflow_skips_changes_nothing_and_holds_nobody(servers:
             note_entries(run, entries)
         for number, _ in enumerate(run.wrap(DataLoader(TensorDataset(torch.arange(8.0))))):
             weight.grad = torch.full_like(weight, -1.0)
-            run.worker.exchange(0, void=run.rank == 1 or number == 0)
+            run.worker.dist_optimizer(0, void=run.rank == 1 or number == 0)
         return weight.item()
 
     results = on_workers(body, servers=servers, pace=pace)
@@ -313,7 +313,7 @@ def test_all_workers_continue_with_parameters_that_were_loaded(servers: int, pac
         weight = nn.Parameter(torch.zeros(200, dtype=torch.float64))
         optimizer = optim.SGD([weight], lr=1.0, momentum=0.5)
         run.wrap(optimizer)
-        exchange = local_seat(run).exchanges[0]
+        dist_optimizer = local_runtime(run).dist_optimizers[0]
         loader = run.wrap(DataLoader(TensorDataset(torch.arange(4.0))))
         for loads, value in enumerate((100.0, 1000.0), 1):
             for _ in loader:
@@ -321,11 +321,11 @@ def test_all_workers_continue_with_parameters_that_were_loaded(servers: int, pac
                 optimizer.step()
 
             def write(value: float = value) -> None:
-                exchange.memory.params["float64"].fill_(value)
-                exchange.memory.state.clear()
+                dist_optimizer.memory.params["float64"].fill_(value)
+                dist_optimizer.memory.state.clear()
 
-            exchange._arrivals.share_checkpoint(loads, write)
-        return sorted(set(exchange.newest()["float64"][:200].tolist()))
+            dist_optimizer._arrivals.share_checkpoint(loads, write)
+        return sorted(set(dist_optimizer.newest()["float64"][:200].tolist()))
 
     with small_parts():
         assert on_workers(body, servers=servers, pace=pace) == [[1000.0]] * 2

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from paceline.protocol.messages import Alarm
-from tests.support.jobs.driver import local_seat, run_job
+from paceline.protocol.messages import UserNotice
+from tests.support.jobs.driver import local_runtime, run_job
 
 SCRIPT = """
 import torch
@@ -74,11 +74,11 @@ def test_warns_exactly_if_mean_is_wrong(after: str, call: str, tmp_path: Path, m
     notices: list[str] = []
 
     def body(run: Any) -> float:
-        channel = local_seat(run).context.channel
+        channel = local_runtime(run).context.channel
         send = channel.send
 
         def record(message: Any, *rest: Any) -> None:
-            if isinstance(message, Alarm):
+            if isinstance(message, UserNotice):
                 notices.append(message.text)
             send(message, *rest)
 

@@ -10,14 +10,14 @@ from torch import nn, optim
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.columns import party_orders
-from paceline.columns.columns_module import Columns
-from paceline.columns.party import Party
-from paceline.columns.party_lines import LocalSockets
-from paceline.columns.party_ports import PartyDoor
-from paceline.columns.party_process import PartyProcess
-from paceline.columns.run_columns import build_columns
 from paceline.errors import UsageError
+from paceline.extensions.columns import party_messages
+from paceline.extensions.columns.columns_module import Columns
+from paceline.extensions.columns.party import Party
+from paceline.extensions.columns.party_channels import LocalSockets
+from paceline.extensions.columns.party_endpoints import PartyEndpoint
+from paceline.extensions.columns.party_process import PartyProcess
+from paceline.extensions.columns.run_columns import build_columns
 from paceline.run.session import Run
 from tests.support.hosts.proxy import Proxy
 from tests.support.jobs.driver import run_job
@@ -116,7 +116,7 @@ class Mortal(Party):
     points: list[tuple[str, str]]
 
     def _reach(self, when, order):
-        due = -1 if order == party_orders.OPTIMIZER else (len(POINTS) - len(self.points)) // 2
+        due = -1 if order == party_messages.OPTIMIZER else (len(POINTS) - len(self.points)) // 2
         if self.points and self.points[0] == (when, order) and self.steps >= due:
             self.points.pop(0)
             raise Killed
@@ -128,21 +128,23 @@ class Mortal(Party):
         return answer
 
     def _save(self):
-        self._reach("within", party_orders.STEP)
+        self._reach("within", party_messages.STEP)
         super()._save()
 
 
-def party(folder, points=(), through=lambda address: address):
+def party(directory, points=(), through=lambda address: address):
     """What a party's process does, and the ones that replace it. ``through``: where it connects to instead."""
     points = list(points)
 
-    def live(door: PartyDoor) -> None:
+    def live(endpoint: PartyEndpoint) -> None:
         while True:
-            mortal = Mortal(door.name, build_columns(door.name, build(door.name)), folder / door.name)
+            mortal = Mortal(
+                endpoint.name, build_columns(endpoint.name, build(endpoint.name)), directory / endpoint.name
+            )
             mortal.points = points
             try:
-                address = through((door.host, door.ports[0]))
-                PartyProcess(mortal, LocalSockets(door.launch), address, print, 10.0).run()
+                address = through((endpoint.host, endpoint.ports[0]))
+                PartyProcess(mortal, LocalSockets(endpoint.launch), address, print, 10.0).run()
                 return
             except Killed:
                 continue
@@ -170,11 +172,11 @@ def test_parties_and_workers_equal_one_process_with_all_columns(tmp_path: Path, 
 POINTS = [
     *(
         (when, order)
-        for order in (party_orders.OPTIMIZER, party_orders.COMPUTE, party_orders.GRADIENT)
+        for order in (party_messages.OPTIMIZER, party_messages.COMPUTE, party_messages.GRADIENT)
         for when in ("before", "after")
     ),
-    *((when, order) for order in (party_orders.NORM, party_orders.SCALE) for when in ("before", "after")),
-    *((when, party_orders.STEP) for when in ("before", "within", "after")),
+    *((when, order) for order in (party_messages.NORM, party_messages.SCALE) for when in ("before", "after")),
+    *((when, party_messages.STEP) for when in ("before", "within", "after")),
 ]
 
 
@@ -248,9 +250,9 @@ def test_keys_are_matched_in_private(tmp_path: Path):
         keys = [["EWR", "JFK", "JFK", "LGA"], ["7", "8", "10", "6"]]
         return Columns(keys=keys, features=torch.ones(4, 2), net=nn.Linear(2, 2), match=match)
 
-    def live(door: PartyDoor) -> None:
-        office = Party(door.name, make("psi"), tmp_path)
-        PartyProcess(office, LocalSockets(door.launch), (door.host, door.ports[0]), print, 10.0).run()
+    def live(endpoint: PartyEndpoint) -> None:
+        office = Party(endpoint.name, make("psi"), tmp_path)
+        PartyProcess(office, LocalSockets(endpoint.launch), (endpoint.host, endpoint.ports[0]), print, 10.0).run()
 
     def body(run):
         return run.columns("weather", lambda: make("psi")).rows(*asked).tolist()

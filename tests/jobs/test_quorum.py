@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.paces import Quorum, Sync
-from paceline.protocol.log import Entry
-from tests.support.jobs.driver import local_seat
+from paceline.protocol.update_log import Entry
+from tests.support.jobs.driver import local_runtime
 from tests.support.jobs.pacing import (
     CASES,
     OPTIMIZERS,
@@ -78,7 +78,7 @@ def count_up(workers: int, steps: Sequence[int], turns: Turns, entries: list[Ent
                 turns.take(run.rank)
                 counts.optimizer.step()
                 seen.append(counts.seen)
-            local_seat(run).leave_run()
+            local_runtime(run).leave_run()
         return list(zip(seen, uses, strict=True))
 
     return body
@@ -153,7 +153,7 @@ def test_a_worker_without_data_holds_nobody(leaves: str, servers: int) -> None:
                 counts.optimizer.step()
                 if run.rank and number == 1:
                     if leaves == "the script":
-                        local_seat(run).leave_run()
+                        local_runtime(run).leave_run()
                         return counts.seen
                     break
             for _ in loader:

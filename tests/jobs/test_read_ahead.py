@@ -15,7 +15,7 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.engine.epochs.passes import Passes
+from paceline.core.epochs.epoch_tracker import EpochTracker
 from paceline.paces import parse_pace
 from tests.support.jobs.batch_readers import ahead, kept, skipping, train
 from tests.support.jobs.driver import run_job
@@ -87,14 +87,14 @@ def test_a_worker_that_is_replaced_has_not_trained_on_what_it_has_read_ahead(
     elsewhere: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With each push goes how many batches another process can skip."""
-    skips, where = defaultdict[int, list[int]](list), Passes.where
+    skips, where = defaultdict[int, list[int]](list), EpochTracker.position
 
     def told(self: Any) -> tuple[int, int]:
         place = where(self)
         skips[self._rank].append(place[1])
         return place
 
-    monkeypatch.setattr(Passes, "where", told)
+    monkeypatch.setattr(EpochTracker, "position", told)
 
     def body(run: Any) -> None:
         net: Any = nn.Linear(1, 1)

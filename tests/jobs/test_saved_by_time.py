@@ -11,11 +11,11 @@ import pytest
 import torch
 
 from paceline.config import Job
-from paceline.engine.checkpoint import save_times
-from paceline.engine.checkpoint.save_times import SaveTimes, is_worth_saving
+from paceline.core.checkpoint import checkpoint_schedule
+from paceline.core.checkpoint.checkpoint_schedule import SaveTimes, is_worth_saving
 from paceline.paces import Async, Bounded, Pace, Quorum, Sync
 from paceline.run.session import Run
-from tests.support.jobs.driver import local_seat, run_job
+from tests.support.jobs.driver import local_runtime, run_job
 
 
 @pytest.mark.parametrize("pace", [Sync(), Quorum(2), Bounded(1), Async()], ids=str)
@@ -24,7 +24,7 @@ def test_a_checkpoint_is_begun_whichever_worker_pushes_first(
     pace: Pace, first: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seconds = itertools.count(step=10)  # so many go by whenever somebody looks
-    monkeypatch.setattr(save_times, "time", SimpleNamespace(monotonic=lambda: next(seconds)))
+    monkeypatch.setattr(checkpoint_schedule, "time", SimpleNamespace(monotonic=lambda: next(seconds)))
     turns = threading.Semaphore(0)
     alone = isinstance(pace, Bounded | Async)  # does a step end before the other's has begun?
 
@@ -41,7 +41,7 @@ def test_a_checkpoint_is_begun_whichever_worker_pushes_first(
             if run.rank == first and alone:
                 turns.release()
         assert run.worker is not None
-        return int(local_seat(run).context.board.checkpoint)
+        return int(local_runtime(run).context.run_state.checkpoint)
 
     assert max(run_job(body, pace=pace, checkpoint_every="20s")) > 0
 
@@ -56,7 +56,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    monkeypatch.setattr(save_times, "time", clock)
+    monkeypatch.setattr(checkpoint_schedule, "time", clock)
     return clock
 
 

@@ -11,7 +11,7 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.paces import Local, Pace, parse_pace
-from tests.support.jobs.driver import local_seat, run_job
+from tests.support.jobs.driver import local_runtime, run_job
 
 BATCH = 4
 Tensors = list[torch.Tensor]
@@ -212,7 +212,7 @@ def test_the_last_local_steps_without_a_loader_are_averaged(ends: str, servers: 
             optimizer.step()
         if ends == "at a barrier":
             run.barrier()
-        (shared,) = local_seat(run).exchanges[0].parameters
+        (shared,) = local_runtime(run).dist_optimizers[0].parameters
         return shared, value.item()
 
     for every in (8, 16):
@@ -263,6 +263,6 @@ def test_steps_end_training_in_a_later_model(pace: str) -> None:
 
     def body(run: Any) -> tuple[int, bool]:
         folds(run.wrap, BATCH)
-        return run.step, run.worker.seat.over
+        return run.step, run.worker.runtime.finished
 
     assert run_job(body, workers=3, pace=parse_pace(pace), steps=17) == [(17, True)] * 3

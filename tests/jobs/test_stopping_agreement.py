@@ -15,10 +15,10 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.protocol.deals import more_of_pass
-from paceline.protocol.rounds import DEAL, Waiting, holding, parked_at
+from paceline.protocol.sharding import more_of_pass
 from paceline.protocol.stopping import CHECK_ROUNDS
-from tests.support.jobs.driver import local_seat, run_job
+from paceline.protocol.sync_steps import SHARDING, Waiting, holding, parked_at
+from tests.support.jobs.driver import local_runtime, run_job
 
 Loss = Callable[[Any, int, int], float]  # (run, pass, batch) -> what the script logs
 
@@ -57,37 +57,45 @@ def numbers(count: int, batch_size: int = 1) -> DataLoader[Any]:
 def make_slow(run: Any, behind: int) -> None:
     """Makes this worker pause after its rounds and barriers from now on, as long as worker ``behind`` can continue
     alone."""
-    board, me = local_seat(run).context.board, run.rank
-    wait = board.wait
+    run_state, me = local_runtime(run).context.run_state, run.rank
+    wait = run_state.wait
 
     def can_go_no_further() -> bool | Waiting:
-        exchange = local_seat(run).exchanges[0].memory
-        parked = parked_at(board.parked[behind])
-        if board.parked[behind] & DEAL:
-            held = isinstance(more_of_pass(behind, board), Waiting)
+        dist_optimizer = local_runtime(run).dist_optimizers[0].memory
+        parked = parked_at(run_state.parked[behind])
+        if run_state.parked[behind] & SHARDING:
+            held = isinstance(more_of_pass(behind, run_state), Waiting)
         else:
-            held = parked >= 0 and holding(parked, board.passes(parked)[behind], board) is not None
-        ahead = exchange.pushed[behind] > max(exchange.stepped)
-        return bool(held or ahead or board.gone[behind] or board.ended[behind]) or Waiting(behind, "it can go on")
+            held = parked >= 0 and holding(parked, run_state.passes(parked)[behind], run_state) is not None
+        ahead = dist_optimizer.pushed[behind] > max(dist_optimizer.stepped)
+        return bool(held or ahead or run_state.gone[behind] or run_state.ended[behind]) or Waiting(
+            behind, "it can go on"
+        )
 
     def slow_wait(ask: Any) -> Any:
         answer = wait(ask)
-        if local_seat(run).exchanges:
-            memory = local_seat(run).exchanges[0].memory
-            stepped = memory.stepped[board.workers :] if board.servers else [memory.stepped[me], memory.stepped[behind]]
+        if local_runtime(run).dist_optimizers:
+            memory = local_runtime(run).dist_optimizers[0].memory
+            stepped = (
+                memory.stepped[run_state.workers :]
+                if run_state.servers
+                else [memory.stepped[me], memory.stepped[behind]]
+            )
             if min(stepped) >= memory.pushed[me] > 0:  # else the other one waits for this round as well
                 wait(can_go_no_further)
         return answer
 
-    board.wait = slow_wait
+    run_state.wait = slow_wait
 
 
 def taken_down(run: Any, weight: Weight, seen: Seen) -> None:
     """Steps, and records the round that the step was in, if any."""
-    before = run.worker.seat.over
+    before = run.worker.runtime.finished
     weight.step()
     if not before:
-        seen.steps[-1].append(local_seat(run).progress.row.key if local_seat(run).progress.row.stepped else run.step)
+        seen.steps[-1].append(
+            local_runtime(run).progress.row.key if local_runtime(run).progress.row.stepped else run.step
+        )
 
 
 def epochs(
@@ -131,7 +139,7 @@ def without_end(run: Any, loss: Loss, rounds: int, seen: Seen) -> Iterator[int]:
         yield number
         run.log(loss=loss(run, 0, number))
         taken_down(run, weight, seen)
-        if run.worker.seat.over:
+        if run.worker.runtime.finished:
             return
 
 
@@ -176,10 +184,10 @@ def test_an_interrupt_is_obeyed_in_one_round(slow: tuple[int, int] | None, serve
         try:
             for number in without_end(run, lambda *_: 0.0, 20, seen):
                 if number == 4 and run.rank == fast:
-                    local_seat(run).context.board.set_interrupt()
+                    local_runtime(run).context.run_state.set_interrupt()
         except KeyboardInterrupt:
             seen.interrupted = True
-            seen.steps[-1].append(local_seat(run).progress.row.key)
+            seen.steps[-1].append(local_runtime(run).progress.row.key)
         return seen
 
     results = run_job(body, servers=servers)
@@ -309,9 +317,9 @@ def test_everyone_learns_the_same_contributors(servers: int) -> None:
     def body(run: Any) -> list[tuple[int, tuple[int, ...]]]:
         weight = Weight()
         _, loader = run.wrap(weight.optimizer, numbers(5))
-        exchange, rounds = local_seat(run).exchanges[0], []
-        board, memory = local_seat(run).context.board, exchange.memory
-        step, wait = exchange.push_and_pull, board.wait
+        dist_optimizer, rounds = local_runtime(run).dist_optimizers[0], []
+        run_state, memory = local_runtime(run).context.run_state, dist_optimizer.memory
+        step, wait = dist_optimizer.push_and_pull, run_state.wait
 
         def noted(push: Any) -> Any:
             round_ = step(push)
@@ -325,7 +333,7 @@ def test_everyone_learns_the_same_contributors(servers: int) -> None:
                 wait(lambda: memory.pushed[2] == 3 or Waiting(2, "it has not pushed yet"))
             return answer
 
-        exchange.push_and_pull, board.wait = noted, slow_wait
+        dist_optimizer.push_and_pull, run_state.wait = noted, slow_wait
         for _ in loader:
             weight.step()
             if run.rank == 0:

@@ -10,7 +10,7 @@ import torch
 from torch import optim
 
 from paceline.errors import ConfigError, UsageError
-from paceline.protocol.hosts.calls import Calls
+from paceline.protocol.hosts.rpc_methods import Calls
 from paceline.run.session import Run
 from tests.support.jobs.driver import run_job
 
@@ -177,7 +177,7 @@ def test_coordinator_refuses_what_does_not_fit_by_itself(ask: Callable[[Calls], 
     def body(run: Any) -> list[float]:
         store = run.store(a=torch.zeros(4, 3))
         with pytest.raises(ConfigError, match=says):
-            ask(run.worker.seat.proxy)
+            ask(run.worker.runtime.proxy)
         store.push(a=torch.ones(4, 3))
         return store.pull("a").unique().tolist()  # type: ignore[no-any-return]
 

@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.errors import ConfigError, UsageError
 from paceline.paces import Async, Bounded, Local, Pace, Quorum, Sync
-from paceline.protocol.messages import Alarm
-from tests.support.jobs.driver import local_seat, run_job
+from paceline.protocol.messages import UserNotice
+from tests.support.jobs.driver import local_runtime, run_job
 from tests.support.jobs.pacing import gradient, make_data, make_model
 
 PACES: list[Pace] = [Sync(), Quorum(2), Bounded(0), Bounded(2), Async(), Async(3), Local(3)]
@@ -263,11 +263,11 @@ def test_an_evaluation_that_is_left_in_parts_is_told(
     told: list[str] = []
 
     def body(run: Any) -> None:
-        channel = local_seat(run).context.channel
+        channel = local_runtime(run).context.channel
         send = channel.send
 
         def noted(message: Any, *rest: Any) -> None:
-            if isinstance(message, Alarm):
+            if isinstance(message, UserNotice):
                 told.append(message.text)
             send(message, *rest)
 
@@ -287,13 +287,13 @@ def test_an_evaluation_that_is_left_in_parts_is_told(
 def test_a_worker_that_still_trains_does_not_tell_of_what_another_evaluates() -> None:
     def body(run: Any) -> list[int]:
         valid: Any = run.wrap(DataLoader(TensorDataset(torch.arange(8.0))))
-        worker, told = run.worker.seat, []
+        worker, told = run.worker.runtime, []
         for evaluates in (worker.rank == 1, worker.rank == 0):
             if evaluates:
                 with torch.no_grad():
                     list(valid)
             run.barrier()
-            known = worker.exchanges, worker.passes.count, worker.progress
+            known = worker.dist_optimizers, worker.passes.count, worker.progress
             told.append(len(worker.left_out.find_new(*known, at_end=False)))
         return told
 

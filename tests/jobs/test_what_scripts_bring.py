@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.errors import ConfigError
 from paceline.paces import Pace, parse_pace
-from tests.support.jobs.driver import local_seat, run_job
+from tests.support.jobs.driver import local_runtime, run_job
 
 PACES = [parse_pace(word) for word in ("sync", "quorum:2", "bounded:1", "async", "async:2", "local:2")]
 every_pace = pytest.mark.parametrize("pace", PACES, ids=str)
@@ -58,7 +58,7 @@ def test_floating_buffers_become_their_mean_by_samples_and_counts_the_largest(pa
             for _ in loader:
                 model.weight.grad = torch.ones(1)
                 optimizer.step()
-                if not local_seat(run).progress.batch_dropped:
+                if not local_runtime(run).progress.batch_dropped:
                     model.batches += 1 + run.rank
             between = model.mean.item()
         return model.mean.item(), int(model.batches), between

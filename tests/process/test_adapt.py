@@ -16,10 +16,10 @@ import sys
 from dataclasses import replace
 
 from paceline.cli.main import main
-from paceline.engine.launcher import adapter
-from paceline.protocol.adapting import Times
+from paceline.core.launcher import autotuner
+from paceline.protocol.autotune_policy import Times
 
-measure = adapter.Adapter.measure
+measure = autotuner.Autotuner.measure
 
 
 def measured(self, began):
@@ -28,8 +28,8 @@ def measured(self, began):
 
 
 if __name__ == "__main__":
-    adapter.WINDOW_S = 1.0
-    adapter.Adapter.measure = measured
+    autotuner.WINDOW_S = 1.0
+    autotuner.Autotuner.measure = measured
     main()
 """
 SCRIPT = """

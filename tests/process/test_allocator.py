@@ -7,12 +7,12 @@ import sys
 
 import pytest
 
-from paceline.engine.process import allocator
+from paceline.system import allocator
 from tests.support.processes.runner import Runner
 
 FAULTS = """
 import os, resource, torch, paceline
-from paceline.engine.process import allocator
+from paceline.system import allocator
 
 if "ELSEWHERE" in os.environ:
     allocator.keep(os.environ)

@@ -22,9 +22,9 @@ from counting import job, mark
 from standing import stand
 
 import paceline
-from paceline.data import balance
+from paceline.core.data import load_balancing
 
-balance.LASTS_S = 0.0  # sizes change in the first epoch
+load_balancing.LASTS_S = 0.0  # sizes change in the first epoch
 dies, stands = (word in sys.argv for word in ("dies", "stands"))
 run = paceline.init()
 counts, optimizer, loader = job(600, shuffle=True)

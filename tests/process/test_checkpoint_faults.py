@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from paceline.engine.checkpoint.checkpoints import Checkpoints
+from paceline.core.checkpoint.checkpoints import Checkpoints
 from tests.support.paths import ROOT
 from tests.support.processes.runner import TIMEOUT_S
 
@@ -27,8 +27,8 @@ import signal
 import sys
 from pathlib import Path
 
-from paceline.engine.checkpoint.checkpoints import Checkpoints
-from paceline.engine.checkpoint.safetensors import Tensor
+from paceline.core.checkpoint.checkpoints import Checkpoints
+from paceline.core.checkpoint.safetensors import Tensor
 
 folder, step = Path(sys.argv[1]), int(sys.argv[2])
 
@@ -133,8 +133,8 @@ def assert_old_or_new(folder: Path, step: int) -> set[str]:
     return seen
 
 
-def tried(folder: Path, name: str) -> int:
-    return len(list(folder.glob(f"{name}-*")))
+def tried(directory: Path, name: str) -> int:
+    return len(list(directory.glob(f"{name}-*")))
 
 
 @pytest.fixture
@@ -186,8 +186,8 @@ import os
 import sys
 from pathlib import Path
 
-from paceline.engine.checkpoint.checkpoints import Checkpoints
-from paceline.engine.checkpoint.safetensors import Tensor
+from paceline.core.checkpoint.checkpoints import Checkpoints
+from paceline.core.checkpoint.safetensors import Tensor
 from paceline.errors import HostError
 
 folder, kind = Path(sys.argv[1]), sys.argv[2]

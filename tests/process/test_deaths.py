@@ -55,7 +55,7 @@ def pid_of(role, rank):
             return next(p["pid"] for p in info["processes"] if (p["role"], p["rank"]) == (role, rank))
 
 
-rank = paceline.engine.process.context.current.rank  # there is no run to ask yet
+rank = paceline.core.process.context.current.rank  # there is no run to ask yet
 mine = str(rank) in victims
 if mine and state == "before init":
     die()
@@ -252,13 +252,13 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.protocol.rounds import NEVER
+from paceline.protocol.sync_steps import NEVER
 
 run = paceline.init()
 model = nn.Linear(1, 1)
 optimizer, loader = torch.optim.SGD(model.parameters(), lr=0.1), DataLoader(TensorDataset(torch.ones(3, 1)))
 model, optimizer, loader = run.wrap(model, optimizer, loader)
-rounds = run.worker.exchanges[0].in_rounds
+rounds = run.worker.dist_optimizers[0].in_rounds
 for (x,) in loader:
     optimizer.zero_grad()
     model(x).sum().backward()
@@ -295,13 +295,13 @@ from counting import job, mark
 from torch import optim
 
 import paceline
-from paceline.protocol.rounds import NEVER
+from paceline.protocol.sync_steps import NEVER
 
 run = paceline.init()
 counts, first, loader = job(48)
 other = torch.nn.Parameter(torch.zeros(3))
 first, second, loader = run.wrap(first, optim.SGD([other], lr=0.1), loader)
-since = run.worker.exchanges[1].in_rounds._memory.since
+since = run.worker.dist_optimizers[1].in_rounds._memory.since
 for epoch in range(2):
     for batch, (numbers,) in enumerate(loader):
         mark(counts, numbers)

@@ -15,7 +15,7 @@ from tests.support.processes.runner import Runner
 SCRIPT = str(ROOT / "examples" / "finetune.py")
 
 
-def make_tiny_model(folder: Path) -> None:
+def make_tiny_model(directory: Path) -> None:
     """Saves a Llama of two layers, and a tokenizer that has a token for each byte."""
     transformers = pytest.importorskip("transformers")
     tokenizers = pytest.importorskip("tokenizers")
@@ -23,11 +23,11 @@ def make_tiny_model(folder: Path) -> None:
     letters = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
     by_byte = tokenizers.Tokenizer(tokenizers.models.BPE({letter: n for n, letter in enumerate(letters)}, []))
     by_byte.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
-    transformers.PreTrainedTokenizerFast(tokenizer_object=by_byte).save_pretrained(folder)
+    transformers.PreTrainedTokenizerFast(tokenizer_object=by_byte).save_pretrained(directory)
     sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
     torch.manual_seed(0)
     model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=len(letters), **sizes))
-    model.save_pretrained(folder)
+    model.save_pretrained(directory)
 
 
 @pytest.mark.slow

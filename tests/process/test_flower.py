@@ -52,11 +52,13 @@ with torch.no_grad():
 """
 
 
-def app_of(folder: Path, script: str = SCRIPT, **settings: Any) -> tuple[Path, dict[str, Any]]:
+def app_of(directory: Path, script: str = SCRIPT, **settings: Any) -> tuple[Path, dict[str, Any]]:
     """Exports an app. Returns its folder and its settings, with these changed."""
-    (folder / "linear.py").write_text(script)
-    app = folder / "app"
-    assert answer(["export", "flower", "--clients=2", "--rounds=2", f"--output={app}", str(folder / "linear.py")]) == 0
+    (directory / "linear.py").write_text(script)
+    app = directory / "app"
+    assert (
+        answer(["export", "flower", "--clients=2", "--rounds=2", f"--output={app}", str(directory / "linear.py")]) == 0
+    )
     assert (app / "train.py").read_text() == script
     found = tomllib.loads((app / "pyproject.toml").read_text())["tool"]["flwr"]["app"]["config"]
     return app, found | {name.replace("_", "-"): value for name, value in settings.items()}

@@ -24,8 +24,8 @@ from counting import job, mark
 from standing import stand
 
 import paceline
-from paceline.data.assign import owners
-from paceline.engine.process.context import current
+from paceline.core.data.assign import owners
+from paceline.core.process.context import current
 
 samples, epochs, second = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
 run = paceline.init()

@@ -19,7 +19,7 @@ from tests.support.processes.runner import Ended, Runner, Running
 TELLING = """
 import sys
 
-if any("paceline.engine.launcher.zygote" in argument for argument in sys.orig_argv):
+if any("paceline.core.launcher.forkserver" in argument for argument in sys.orig_argv):
     print("the zygote has begun", file=sys.stderr, flush=True)
 """
 

@@ -38,12 +38,12 @@ def warnings_of(ended: Ended) -> str:
 
 
 def interrupted_and_not(
-    folder: Path, case: Case, options: str, fault: str
+    directory: Path, case: Case, options: str, fault: str
 ) -> tuple[dict[str, Any], dict[str, Any], str]:
     """Returns the result with the fault, the result without, and the warnings."""
     results = []
     for kind in ("", fault):
-        (here := folder / (kind or "undisturbed")).mkdir()
+        (here := directory / (kind or "undisturbed")).mkdir()
         runner = Runner(here)
         running = runner.start_run(
             case.script, *options.split(), "--check-first-step", "off", args=case.arguments(kind)

@@ -119,14 +119,14 @@ def spawning(tmp_path_factory: pytest.TempPathFactory) -> Ended:
 def test_launch_runs_a_function_in_every_worker_as_spawn_does(spawning: Ended) -> None:
     assert spawning.err == ""
 
-    (folder,) = (spawning.folder / "runs").glob("*-spawned-*")
+    (directory,) = (spawning.folder / "runs").glob("*-spawned-*")
     # Two rounds: the means of 0..5 and of 6..11, each times the rate, are subtracted from 1.
     end = 1 - 0.25 * (2.5 + 8.5)
     mine = ["the main module is __mp_main__", "worker 0 got Sizes(samples=12, batch=2) and [1.0, 1.0]"]
     mine.append(f"worker 0 ends at [{end}, {end}]")
-    told = f"done 2 12 3 {folder.relative_to(spawning.folder)}"
+    told = f"done 2 12 3 {directory.relative_to(spawning.folder)}"
     assert spawning.out.splitlines()[:5] == ["the main module is __main__", *mine, told]
-    log = (folder / "logs" / "worker-2.log").read_text()
+    log = (directory / "logs" / "worker-2.log").read_text()
     assert log == "\n".join(mine).replace("worker 0", "worker 2") + "\n"
 
 

@@ -92,7 +92,7 @@ def main():
                 pass
         if run.rank == 1 and len(mine) == 11:
             open("drawn", "w").close()
-            while not run.worker.seat.context.board.parked[0]:
+            while not run.worker.runtime.context.run_state.parked[0]:
                 pass
             break
     if run.rank == 0:

@@ -67,7 +67,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.memory.system_calls import pidfd_open
+from paceline.system.system_calls import pidfd_open
 
 
 def kill_worker(number):

@@ -10,9 +10,9 @@ from tests.support.processes.hashes import PER_STEP, Disturbed, train
 from tests.support.processes.runner import Runner
 
 
-def _assert_one_hash(folder: Path, way: Disturbed) -> None:
-    right, _ = train(folder / "undisturbed", way.undisturbed)
-    found, happened = train(folder, way)
+def _assert_one_hash(directory: Path, way: Disturbed) -> None:
+    right, _ = train(directory / "undisturbed", way.undisturbed)
+    found, happened = train(directory, way)
     assert len(right) == 1
     assert found == right or happened["told"]
 

@@ -148,7 +148,7 @@ while True:
         if run.is_main:
             print("own step", steps)
         elif "dies" in sys.argv and number == 5:
-            run.worker.seat.context.lock.__enter__()
+            run.worker.runtime.context.lock.__enter__()
             os.kill(os.getpid(), signal.SIGKILL)
 """
 

@@ -39,8 +39,8 @@ def test_all_processes_stop_and_continue_together(tmp_path: Path) -> None:
         assert any("a step" in line for line in run.stdout)
         os.kill(run.pid, signal.SIGTSTP)
         assert os.WIFSTOPPED(os.waitpid(run.pid, os.WUNTRACED)[1])
-        zygote = int(Path(f"/proc/{run.pid}/task/{run.pid}/children").read_text().split()[0])
-        workers = members(zygote)
+        forkserver = int(Path(f"/proc/{run.pid}/task/{run.pid}/children").read_text().split()[0])
+        workers = members(forkserver)
         assert len(workers) == 3
         ends_s = time.monotonic() + patience(10)
         while {state(pid) for pid in workers} != {"T"}:

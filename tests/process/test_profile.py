@@ -42,12 +42,12 @@ def test_trace_shows_the_phases_of_both_workers_in_order_on_one_axis(runner: Run
         ranges = sorted((e["ts"], e["ts"] + e["dur"], e["name"]) for e in events if e["pid"] == pid and "dur" in e)
         assert len([name for *_, name in ranges if name.startswith("ProfilerStep")]) == 2
         phases = [one for one in ranges if one[2] in PHASES]
-        exchanges = [one for one in phases if one[2] == PHASES[0]]
-        assert len(exchanges) == 2, name
-        for begin, end, _ in exchanges:
+        dist_optimizers = [one for one in phases if one[2] == PHASES[0]]
+        assert len(dist_optimizers) == 2, name
+        for begin, end, _ in dist_optimizers:
             inner = [phase for start, stop, phase in phases if begin < start and stop < end]
             assert inner == [PHASES[1], PHASES[2], PHASES[1]], name
-        steps.append(exchanges)
+        steps.append(dist_optimizers)
     for (begin, end, _), (other_begin, other_end, _) in zip(*steps, strict=True):
         assert max(begin, other_begin) < min(end, other_end), "a step ended before both workers had begun it"
 

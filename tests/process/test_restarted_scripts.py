@@ -204,7 +204,7 @@ for epoch in range(4):
         if (epoch, i) == (1, 5) and not os.path.exists("stopped"):
             os.close(os.open("stopped", os.O_CREAT))
             print("stop me", flush=True)
-            while not paceline.engine.process.context.current.board.interrupt:
+            while not paceline.core.process.context.current.board.interrupt:
                 os.sched_yield()
         train(x)
         total += i

@@ -10,7 +10,7 @@ import signal
 import pytest
 import torch
 
-from paceline.engine.checkpoint.checkpoints import Checkpoints
+from paceline.core.checkpoint.checkpoints import Checkpoints
 from tests.support.processes import kills, standing
 from tests.support.processes.resumes import interrupted, resumed
 from tests.support.processes.runner import Ended, Runner

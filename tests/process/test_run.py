@@ -362,9 +362,9 @@ def test_processes_are_called_by_what_they_are(runner: Runner) -> None:
     ended = runner.run(NAMES, "--workers", "2")
     assert ended.code == 0, ended.err
     for rank in (0, 1):
-        mine, zygote = (ended.directory / "logs" / f"worker-{rank}.log").read_text().splitlines()
+        mine, forkserver = (ended.directory / "logs" / f"worker-{rank}.log").read_text().splitlines()
         assert mine == f"name paceline:w{rank} [b'paceline:w{rank}', b'train.py']"
-        assert zygote == "name paceline:zygote [b'paceline:zygote']"
+        assert forkserver == "name paceline:zygote [b'paceline:zygote']"
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from paceline.engine.launcher.scale_requests import ask
+from paceline.core.launcher.scale_requests import ask
 from paceline.protocol import messages
 from tests.support.processes.kills import COUNTING
 from tests.support.processes.runner import Runner, Running

@@ -57,24 +57,24 @@ for (x,) in loader:
 """
 TRIAL = """
 import subprocess, sys
-from paceline.engine.process.script_trial import trial
+from paceline.core.process.sandboxed_run import trial
 with trial():
-    enter = "from paceline.engine.process.script_trial import enter; enter(); "
+    enter = "from paceline.core.process.sandboxed_run import enter; enter(); "
     sys.exit(subprocess.run([sys.executable, "-c", enter + "exec(open('train.py').read())"]).returncode)
 """
 MEASURED = """
 from pathlib import Path
-from paceline.cli import trials
-from paceline.cli.ways import TrainingWay
+from paceline.cli.planning import benchmark
+from paceline.cli.planning.plan_candidates import CandidateConfig
 from paceline.config import Job
-from paceline.engine.launcher.run_local import run_local
-from paceline.engine.process.program import Script
-trials.TRIAL_S = 0.1  # ends amid the training
-way = trials.measured(TrainingWay("x", Job("train", workers=2)), Script(Path("train.py")), run_local)
+from paceline.core.launcher.run_local import run_local
+from paceline.core.process.entrypoint import Script
+benchmark.TRIAL_S = 0.1  # ends amid the training
+way = benchmark.measured(CandidateConfig("x", Job("train", workers=2)), Script(Path("train.py")), run_local)
 if way.failure: raise way.failure
 print(way.samples_per_s, way.memory_bytes)
 """
-SOON = "from paceline.cli import run; run.MEASURED_S = 3.0"
+SOON = "from paceline.cli.commands import run; run.MEASURED_S = 3.0"
 # In a user namespace that allows neither mounts nor namespaces, as most containers do.
 IN_CONTAINER = (
     "unshare", "--user", "--map-root-user", "sh", "-c",
@@ -134,5 +134,5 @@ def leaves_all_as_it_was(runner: Runner, place: tuple[str, ...], script: str, *a
     return ended
 
 
-def files_of(folder: Path) -> dict[str, bytes | None]:
-    return {str(path): path.read_bytes() if path.is_file() else None for path in sorted(folder.rglob("*"))}
+def files_of(directory: Path) -> dict[str, bytes | None]:
+    return {str(path): path.read_bytes() if path.is_file() else None for path in sorted(directory.rglob("*"))}

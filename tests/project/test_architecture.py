@@ -15,7 +15,7 @@ PACKAGE = ROOT / "paceline"
 
 # Each folder imports only from those above it in this list, so no folders import each other in a circle. The first
 # entry stands for the files beside the folders; "a b" are two folders that know nothing of each other.
-FOLDERS = """
+DIRECTORIES = """
     .
     protocol
     params  data  codecs
@@ -46,7 +46,7 @@ FOLDERS = """
     run
     cli
 """
-LEVEL = {folder: level for level, line in enumerate(FOLDERS.split("\n")) for folder in line.split()}
+LEVEL = {directory: level for level, line in enumerate(DIRECTORIES.split("\n")) for directory in line.split()}
 TEMPLATES = "federated/flower"  # of a user's app
 ONLY = {"report": {"."}, "protocol/hosts": {".", "protocol"}}  # these may import only from ...
 
@@ -57,37 +57,38 @@ RESERVED = {"rich": {"cli", "report"}, "matplotlib": {"report"}}
 
 def imported(path: Path, root: Path) -> set[str]:
     """Every module or name imported anywhere in the file, as an absolute dotted path."""
-    folder = ["paceline", *path.relative_to(root).parent.parts]
+    directory = ["paceline", *path.relative_to(root).parent.parts]
     found = set()
     for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Import):
             found |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
-            above = folder[: len(folder) - node.level + 1] if node.level else []
+            above = directory[: len(directory) - node.level + 1] if node.level else []
             source = ".".join(above + ([node.module] if node.module else []))
             found |= {f"{source}.{alias.name}" for alias in node.names}
     return found
 
 
-def folder_of(name: str) -> str | None:
+def directory_of(name: str) -> str | None:
     """The folder that a module belongs to, or what it defines; None for the public names of the package itself."""
     parts = name.split(".")[1:]
     found = ["/".join(parts[:end]) for end in range(1, len(parts) + 1)]
     return next(
-        (folder for folder in reversed(found) if folder in LEVEL), "." if parts[:1] and parts[0] in FILES else None
+        (directory for directory in reversed(found) if directory in LEVEL),
+        "." if parts[:1] and parts[0] in FILES else None,
     )
 
 
-def is_allowed(folder: str, name: str) -> bool:
+def is_allowed(directory: str, name: str) -> bool:
     """True if a file of this folder may import this name."""
     top = name.partition(".")[0]
     if top != "paceline":
-        unit = folder.partition("/")[0]
+        unit = directory.partition("/")[0]
         return unit in RESERVED.get(top, {unit}) and not (unit == "protocol" and top in PURE)
-    target = folder_of(name)
+    target = directory_of(name)
     if target is None:
-        return folder == "cli"
-    return target == folder or (LEVEL[target] < LEVEL[folder] and target in ONLY.get(folder, LEVEL))
+        return directory == "cli"
+    return target == directory or (LEVEL[target] < LEVEL[directory] and target in ONLY.get(directory, LEVEL))
 
 
 def violations(root: Path) -> list[str]:
@@ -95,18 +96,18 @@ def violations(root: Path) -> list[str]:
     broken = []
     for path in sorted(root.rglob("*.py")):
         where = path.relative_to(root)
-        folder = where.parent.as_posix()
-        if folder == TEMPLATES:
+        directory = where.parent.as_posix()
+        if directory == TEMPLATES:
             continue
         if where.as_posix() in {"__init__.py", "__main__.py"} or (
             path.name == "__init__.py" and not imported(path, root)
         ):
             continue
-        if folder not in LEVEL or (folder == "." and where.stem not in FILES):
+        if directory not in LEVEL or (directory == "." and where.stem not in FILES):
             broken.append(f"{where} belongs to no folder")
             continue
         names = sorted(imported(path, root) - {"paceline.__version__"})
-        broken += [f"{where} imports {name}" for name in names if not is_allowed(folder, name)]
+        broken += [f"{where} imports {name}" for name in names if not is_allowed(directory, name)]
     return broken
 
 
@@ -135,25 +136,29 @@ def test_no_class_name_is_defined_twice() -> None:
 
 def test_the_map_has_a_line_for_each_folder() -> None:
     text = (PACKAGE.parent / "docs" / "design" / "overview.md").read_text(encoding="utf-8")
-    folders = text.partition("## Folders")[2].partition("## ")[0]
-    assert re.findall(r"^\| `([a-z_/]+)/` \|", folders, re.MULTILINE) == FOLDERS.split()[1:]
+    directories = text.partition("## Folders")[2].partition("## ")[0]
+    assert re.findall(r"^\| `([a-z_/]+)/` \|", directories, re.MULTILINE) == DIRECTORIES.split()[1:]
 
 
 @pytest.mark.parametrize(
     ("file", "source", "name"),
     [
-        ("protocol/gate.py", "from paceline.memory.slots import Slot", "paceline.memory.slots.Slot"),
-        ("protocol/gate.py", "from ..engine import worker", "paceline.engine.worker"),
-        ("protocol/hosts/gate.py", "from ...engine import worker", "paceline.engine.worker"),
-        ("data/ledger.py", "import paceline.codecs.sign", "paceline.codecs.sign"),
-        ("config.py", "from paceline import params", "paceline.params"),
-        ("engine/worker/worker.py", "from paceline import Trainer", "paceline.Trainer"),
-        ("engine/worker/worker.py", "import paceline", "paceline"),
-        ("engine/worker/worker.py", "from paceline.network.link import Link", "paceline.network.link.Link"),
-        ("engine/worker/worker.py", "from paceline.hosts import servers", "paceline.hosts.servers"),
-        ("engine/exchange/stepper.py", "from paceline.engine.worker import worker", "paceline.engine.worker.worker"),
-        ("engine/process/context.py", "from paceline.report import plots", "paceline.report.plots"),
-        ("report/plots.py", "from paceline.params import Flat", "paceline.params.Flat"),
+        (
+            "protocol/gate.py",
+            "from paceline.core.memory.optimizer_memory import Slot",
+            "paceline.core.memory.optimizer_memory.Slot",
+        ),
+        ("protocol/gate.py", "from ..engine import worker", "paceline.core.worker"),
+        ("protocol/hosts/gate.py", "from ...engine import worker", "paceline.core.worker"),
+        ("core/data/lease_table.py", "import paceline.hosts.codecs.sign", "paceline.hosts.codecs.sign"),
+        ("config.py", "from paceline.core import params", "paceline.core.params"),
+        ("core/worker/worker.py", "from paceline import Trainer", "paceline.Trainer"),
+        ("core/worker/worker.py", "import paceline", "paceline"),
+        ("core/worker/worker.py", "from paceline.network.link import Link", "paceline.network.link.Link"),
+        ("core/worker/worker.py", "from paceline.hosts import servers", "paceline.hosts.servers"),
+        ("core/exchange/shard_updater.py", "from paceline.core.worker import worker", "paceline.core.worker.worker"),
+        ("core/process/context.py", "from paceline.report import plots", "paceline.report.plots"),
+        ("report/plots.py", "from paceline.core.params import Flat", "paceline.core.params.Flat"),
         ("protocol/gate.py", "def now():\n    import time\n", "time"),
         ("protocol/gate.py", "import os.path", "os.path"),
         ("run/context.py", "from rich.console import Console", "rich.console.Console"),
@@ -174,7 +179,7 @@ def test_legal_imports_pass(tmp_path: Path) -> None:
         "__main__.py": "from paceline.cli.main import main",
         "config.py": "from paceline.errors import ConfigError",
         "protocol/shard.py": "from . import gate\nfrom .gate import allow\nfrom ..events import Step",
-        "engine/worker/worker.py": "import time, torch\nfrom paceline import __version__, protocol",
+        "core/worker/worker.py": "import time, torch\nfrom paceline import __version__, protocol",
         "report/plots.py": "import matplotlib\nimport rich\nfrom paceline.events import Step",
         "cli/main.py": "import rich\nfrom paceline.report import plots\nfrom paceline import run",
     }

@@ -48,11 +48,11 @@ def _needs_the_server(request: pytest.FixtureRequest) -> None:
         pytest.skip("--no-fork-server")
 
 
-def outcome(program: str, folder: Path, **variables: str) -> tuple[int, str, str]:
-    (folder / "program.py").write_text(program)
+def outcome(program: str, directory: Path, **variables: str) -> tuple[int, str, str]:
+    (directory / "program.py").write_text(program)
     command = [sys.executable, "program.py", "a b"]
     environment = os.environ | variables
-    done = subprocess.run(command, cwd=folder, env=environment, input="typed", capture_output=True, text=True)
+    done = subprocess.run(command, cwd=directory, env=environment, input="typed", capture_output=True, text=True)
     return done.returncode, done.stdout, done.stderr
 
 

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 import paceline
-from paceline.cli.command_line import parse
 from paceline.cli.main import answer
-from paceline.cli.options import notes_of_variables, resolve
+from paceline.cli.parsing.command_line import parse
+from paceline.cli.parsing.options import notes_of_variables, resolve
 from paceline.config import Job, parse_layout
 from tests.support import readme
 

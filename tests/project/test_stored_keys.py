@@ -10,22 +10,22 @@ from typing import Any
 import msgspec
 import pytest
 
-from paceline.cli.auto import SavedChoice
-from paceline.data.trained import TrainedBatches
-from paceline.embeddings.export_file import ExportContents, ExportedTable, LookupOptions
-from paceline.embeddings.row_records import RecordLayout, StateColumn, TableHead
-from paceline.embeddings.row_table import TableState
-from paceline.embeddings.table_spec import TableSpec
-from paceline.engine.checkpoint.checkpoints import _CheckpointFile, _Manifest
-from paceline.engine.checkpoint.hyper_parameters import InitialValues
-from paceline.engine.checkpoint.safetensors import _Entry
-from paceline.engine.checkpoint.saved_rows import SavedRows
-from paceline.engine.checkpoint.script_setup import SetupRecord
-from paceline.engine.variables.saved_variables import SavedVariables
+from paceline.cli.planning.auto_config import SavedChoice
+from paceline.core.checkpoint.checkpoints import _CheckpointFile, _Manifest
+from paceline.core.checkpoint.embedding_manifest import SavedRows
+from paceline.core.checkpoint.hyper_parameters import InitialValues
+from paceline.core.checkpoint.safetensors import _Entry
+from paceline.core.checkpoint.script_setup import SetupRecord
+from paceline.core.data.consumed_batches import TrainedBatches
+from paceline.core.variables.saved_variables import SavedVariables
 from paceline.events import Epoch, Metric, Notice, Process, RunInfo, Summary, Wrapped
-from paceline.hosts.starters.hand_orders import Machine, Order
+from paceline.extensions.embeddings.export_file import ExportContents, ExportedTable, LookupOptions
+from paceline.extensions.embeddings.row_records import RecordLayout, StateColumn, TableHead
+from paceline.extensions.embeddings.row_table import TableState
+from paceline.extensions.embeddings.table_spec import TableSpec
 from paceline.protocol.data_changes import DataSummary
 from paceline.run_lock import _Owner
+from paceline.starters.ssh.agent_messages import AgentConfig, Machine
 
 KEYS: dict[Any, str] = {
     TrainedBatches: "epoch workers assign seed done first before deal size is_shared_alike cuts is_uncut has_old_order",
@@ -47,7 +47,7 @@ KEYS: dict[Any, str] = {
     ExportedTable: "spec options steps time_s",
     LookupOptions: "padding_idx mode include_last_offset",
     _Owner: "pid host began_s",
-    Order: "name key job argv hash_seed machines ranks fewest has_standby addresses me folder files",
+    AgentConfig: "name key job argv hash_seed machines ranks fewest has_standby addresses me folder files",
     Machine: "name host cores script args directory",
     SavedChoice: "asked options why measured",
     RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code",

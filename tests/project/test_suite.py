@@ -20,8 +20,8 @@ def test_no_file_imports_a_test_file() -> None:
 
 
 def test_unit_tests_are_in_the_folders_of_the_package() -> None:
-    folders = {path.parent.relative_to(TESTS / "unit") for path in (TESTS / "unit").rglob("*.py")}
-    assert [folder for folder in folders if not (ROOT / "paceline" / folder).is_dir()] == []
+    directories = {path.parent.relative_to(TESTS / "unit") for path in (TESTS / "unit").rglob("*.py")}
+    assert [directory for directory in directories if not (ROOT / "paceline" / directory).is_dir()] == []
 
 
 def test_shared_code_and_tests_have_different_folders() -> None:

@@ -1,4 +1,4 @@
-"""Plays the steps of ``--batches-per-step``: the real ``BatchGradients``, ``BatchClaims``, audit and ``Board.wait``.
+"""Plays the steps of ``--batches-per-step``: the real ``BatchGradients``, ``BatchClaims``, audit and ``RunState.wait``.
 
 A gradient is a number that tells its step, its batch and the buffers that it was computed with. The round that follows
 a seal is simplified: the last member to push applies the step under the lock. ``world.py`` plays the real rounds.
@@ -17,15 +17,15 @@ from unittest.mock import patch
 
 import torch
 
-from paceline.engine.epochs.batch_gradients import BatchGradients
-from paceline.engine.epochs.position import key_of
-from paceline.engine.exchange.average_buffers import Buffers
-from paceline.memory import board as board_module
+from paceline.core.epochs.batch_gradients import BatchGradients
+from paceline.core.epochs.data_position import make_epoch_id
+from paceline.core.exchange.average_buffers import Buffers
+from paceline.core.memory import run_state as run_state_module
 from paceline.protocol import audit
-from paceline.protocol.batch_claims import MOST_FINDINGS, BatchClaims, Turn, words_needed
-from paceline.protocol.messages import Alarm
-from paceline.protocol.rounds import AWAY, LEFT, Waiting
-from tests.simulation.memory import Cells, Futexes, Host, Segment, SimulatedBoard, SimulatedLock
+from paceline.protocol.batch_claims import MAX_FINDINGS, BatchClaim, BatchClaims, words_needed
+from paceline.protocol.messages import UserNotice
+from paceline.protocol.sync_steps import AWAY, LEFT, Waiting
+from tests.simulation.memory import Cells, Futexes, Host, Segment, SimulatedLock, SimulatedRunState
 from tests.simulation.scheduler import Scheduler, Task
 
 BATCHES = "batches"
@@ -71,10 +71,10 @@ class _Run:
         self.first, self._workers = len(world.buffers) - 1, luck.choice((1, 2, 2, 3, 3, 3, 4, 5))
         self.scheduler = Scheduler(luck, world.trace, luck if luck.random() < 0.5 else None)
         self.host = Host(self.scheduler, PLACES, PLACES, 0, 0, 0)
-        gone, _ = self.host.board.place("gone")
-        out, _ = self.host.board.place("out")
+        gone, _ = self.host.run_state.place("gone")
+        out, _ = self.host.run_state.place("out")
         for column in (gone, out):
-            self.host.board.stored |= {column + place: LEFT for place in range(self._workers, PLACES)}
+            self.host.run_state.stored |= {column + place: LEFT for place in range(self._workers, PLACES)}
         members = 2 * (world.per_step + 1)
         columns = {"claims": words_needed(PLACES, world.per_step), "gradients": 2 * world.per_step}
         columns |= {"weights": world.per_step, "buffer weights": members, "buffers": members}
@@ -95,7 +95,7 @@ class _Run:
         self.scheduler.on_kill = self._happen
         self._plan_next()
         # Greenlets share torch's gradient mode, and take turns within ``no_grad``. The block restores the mode.
-        with patch.object(board_module, "futex", Futexes(self.host)), torch.no_grad():
+        with patch.object(run_state_module, "futex", Futexes(self.host)), torch.no_grad():
             self.scheduler.run()
         assert len(self.world.buffers) - 1 == self.last, "the run has ended early"
 
@@ -103,7 +103,7 @@ class _Run:
 
     def _start(self, rank: int, *, is_new: bool) -> None:
         weight = self.world.random.choice((1, 1, 1, 5, 25))
-        self.host.board.stored[self.host.board.place("deaths")[0] + rank] = int(is_new)
+        self.host.run_state.stored[self.host.run_state.place("deaths")[0] + rank] = int(is_new)
         self.tasks[rank] = self.scheduler.start(f"worker {rank}", lambda: _Worker(self, rank).live(is_new), weight)
 
     def _plan_next(self) -> None:
@@ -143,16 +143,16 @@ class _Run:
         met[what] += 1
 
     def _bury(self, rank: int) -> None:
-        board = SimulatedBoard(self.host)
-        board.gone[rank], board.out[rank] = LEFT if rank in self.leaving else AWAY, 1
-        for member in range(board.common + 1):  # as the alarm of a death does
-            board.ring(member)
+        run_state = SimulatedRunState(self.host)
+        run_state.gone[rank], run_state.out[rank] = LEFT if rank in self.leaving else AWAY, 1
+        for member in range(run_state.common + 1):  # as the alarm of a death does
+            run_state.notify(member)
         if rank not in self.leaving:
             self._start(rank, is_new=True)
 
     # --- claims ---
 
-    def hear(self, alarm: Alarm) -> None:
+    def hear(self, alarm: UserNotice) -> None:
         if found := re.search(r"worker (\d+) computes wrongly.* in step (\d+)", alarm.text):
             named = int(found[2]), int(found[1])
             assert named in self.wrong, f"worker {named[1]} is named in step {named[0]}, and was right"
@@ -194,7 +194,7 @@ class _Run:
         return _mean(counted) if counted else before
 
     def _is_found(self, worker: int, number: int) -> bool:
-        return (number, worker) in self.named or sum(one == worker for _, one in self.named) >= MOST_FINDINGS
+        return (number, worker) in self.named or sum(one == worker for _, one in self.named) >= MAX_FINDINGS
 
     def check_work(self, number: int, batch: int, rank: int) -> None:
         """Without faults, a batch is computed once, or twice for an audit; with read-ahead by the expected worker."""
@@ -214,8 +214,8 @@ class _Worker:
     def __init__(self, run: _Run, rank: int) -> None:
         self._run, self._world, self._rank = run, run.world, rank
         world, column = run.world, run.memory.column
-        self._board = SimulatedBoard(run.host)
-        self._lock = SimulatedLock(run.scheduler, self._board.journal)
+        self._run_state = SimulatedRunState(run.host)
+        self._lock = SimulatedLock(run.scheduler, self._run_state.journal)
         self._applied, self._pushed, self._slots = column("applied"), column("pushed"), column("gradients")
         self._weights, words = column("weights"), column("claims")
         self._slots.on_write = self._weights.on_write = self._check_open
@@ -223,7 +223,7 @@ class _Worker:
         self._gradient, self._claims = 0, BatchClaims(words, PLACES)
         slots = [_Slot(self._weights, batch) for batch in range(world.per_step)]
         slot = SimpleNamespace(parts=lambda: [torch.tensor([self._gradient])], settings=b"")
-        self._exchange: Any = SimpleNamespace(
+        self._dist_optimizer: Any = SimpleNamespace(
             number=run.first,
             optimizer=None,
             memory=SimpleNamespace(claims=self._claims, since=[0] * PLACES, batch_slots=slots),
@@ -234,43 +234,45 @@ class _Worker:
             batches_per_step=world.per_step, audit=world.audit, seed=world.seed, until_loss=None, patience=None
         )
         channel = SimpleNamespace(send=run.hear)
-        context: Any = SimpleNamespace(board=self._board, lock=self._lock, rank=rank, job=job, channel=channel)
-        self._gradients = BatchGradients(context, [self._exchange])
+        context: Any = SimpleNamespace(board=self._run_state, lock=self._lock, rank=rank, job=job, channel=channel)
+        self._gradients = BatchGradients(context, [self._dist_optimizer])
         self._buffers = _Buffers(column("buffer weights"), column("buffers"), world)
         self._buffers.value = world.buffers[run.first]
         self._gradients.buffers.append(self._buffers)
 
     def live(self, is_new: bool) -> None:
-        run, gradients, exchange = self._run, self._gradients, self._exchange
+        run, gradients, dist_optimizer = self._run, self._gradients, self._dist_optimizer
         self._claims.withdraw(self._rank)
         if is_new:
             with self._lock:
-                exchange.number = self._pushed[self._rank] = self._applied[0]
-                self._board.gone[self._rank] = self._board.out[self._rank] = 0
+                dist_optimizer.step = self._pushed[self._rank] = self._applied[0]
+                self._run_state.gone[self._rank] = self._run_state.out[self._rank] = 0
             self._ring()
-        while exchange.number < run.last and self._rank not in run.leaving:
-            gradients.open(key_of(0, 0), self._world.counts[exchange.number], reads_ahead=self._world.reads_ahead)
+        while dist_optimizer.step < run.last and self._rank not in run.leaving:
+            gradients.open(
+                make_epoch_id(0, 0), self._world.counts[dist_optimizer.step], reads_ahead=self._world.reads_ahead
+            )
             if is_new:
                 is_new = False
                 gradients.await_others()
                 gradients.take_last_buffers()
-            turn: Turn | None = gradients.claim()
+            turn: BatchClaim | None = gradients.claim()
             while turn is not None and self._rank not in run.leaving:
-                self._compute(exchange.number + 1, turn)
+                self._compute(dist_optimizer.step + 1, turn)
                 turn = gradients.store(turn.batch + 1, void=False)
             if turn is None:
-                self._meet(exchange.number + 1)
+                self._meet(dist_optimizer.step + 1)
         gradients.withdraw()
         with self._lock:
-            self._board.gone[self._rank], self._board.out[self._rank] = LEFT, 1
+            self._run_state.gone[self._rank], self._run_state.out[self._rank] = LEFT, 1
         self._ring()
 
     def _ring(self) -> None:
-        self._board.ring(self._rank)
+        self._run_state.notify(self._rank)
         with self._lock:
-            self._board.ring(self._board.common)
+            self._run_state.notify(self._run_state.common)
 
-    def _compute(self, number: int, turn: Turn) -> None:
+    def _compute(self, number: int, turn: BatchClaim) -> None:
         run, world = self._run, self._world
         assert turn.batch < world.counts[number - 1]
         assert turn.place < turn.members
@@ -287,36 +289,36 @@ class _Worker:
         run.computed.setdefault((number, turn.batch), []).append((self._rank, self._gradient))
 
     def _write_batch(self, batch: int) -> bool:
-        self._run.writes(self._exchange.number + 1, batch)
+        self._run.writes(self._dist_optimizer.step + 1, batch)
         self._slots[2 * batch] = self._gradient
         self._slots[2 * batch + 1] = self._gradient
         return bool(self._gradient)
 
     def _check_open(self, *_: int) -> None:
-        assert self._run.sealed <= self._exchange.number, f"worker {self._rank} writes to a slot after the seal"
+        assert self._run.sealed <= self._dist_optimizer.step, f"worker {self._rank} writes to a slot after the seal"
 
     def _note_seal(self, place: int, before: int, now: int) -> None:
         if place == 0:
-            self._run.sealed = self._exchange.number + 1
+            self._run.sealed = self._dist_optimizer.step + 1
 
     def _meet(self, number: int) -> None:
-        run, board = self._run, self._board
+        run, run_state = self._run, self._run_state
         self._pushed[self._rank] = number
-        board.ring(self._rank)
+        run_state.notify(self._rank)
 
         def late() -> Waiting | None:
-            found = next((w for w in range(PLACES) if not board.gone[w] and self._pushed[w] < number), None)
+            found = next((w for w in range(PLACES) if not run_state.gone[w] and self._pushed[w] < number), None)
             return None if found is None or self._applied[0] >= number else Waiting(found, "it has not pushed")
 
         while self._applied[0] < number:
-            board.wait(late)
+            run_state.wait(late)
             with self._lock:
                 if self._applied[0] < number and late() is None:
                     after = run.check_step(number, self._claims, self._claims.votes(self._gradients._step))
                     self._applied[0] = number
                     self._world.buffers.append(after)
         assert self._buffers.value == self._world.buffers[number], f"worker {self._rank} has other buffers"
-        self._exchange.number = number
+        self._dist_optimizer.step = number
 
 
 class _Slot:

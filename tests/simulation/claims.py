@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
-from paceline.data.ledger import RING
+from paceline.core.data.lease_table import RING
 from paceline.paces import Async, Bounded, Local, Quorum
-from paceline.protocol.deals import Deal
-from paceline.protocol.log import Entry, Log
-from paceline.protocol.round_ends import steppers
-from paceline.protocol.rounds import AWAY, DEAL, EMPTY, LEFT, TAIL, deal_parked_at, parked_at, place_of
+from paceline.protocol.sharding import ShardAssignment
+from paceline.protocol.step_completion import steppers
+from paceline.protocol.sync_steps import AWAY, EMPTY, LEFT, SHARDING, TAIL, parked_at, place_of, sharding_parked_at
+from paceline.protocol.update_log import Entry, Log
 from tests.simulation import known
 from tests.simulation.memory import LOADERS, Host
 from tests.simulation.plans import Plan
@@ -40,12 +40,12 @@ class Claims:
         self._reading: dict[int, list[Batch]] = {}  # batches that a worker's script has had, since its last step
         self.read_batches: list[Batch] = []
         self._read_by: dict[int, list[Batch]] = {}  # since there was a process with this rank
-        self.in_hand: list[Batch] = []  # of those whose script was over, and no step was taken
+        self.current_batch: list[Batch] = []  # of those whose script was over, and no step was taken
         self._with_killed: list[tuple[int, Batch]] = []  # workers, and what they had in hand
         self._in_periods: list[tuple[int, Batch]] = []  # and what they had taken local steps with
         self.given_up: set[int] = set()
         # Where they are not leased: who has shared a pass, and been given up before or within it.
-        self._sharers: dict[int, set[int]] = {}
+        self._shard_owners: dict[int, set[int]] = {}
         self._lost: dict[int, set[int]] = {}
         self._leaving: set[int] = set()  # a pass is drained that they were in
         self.stepping: set[str] = set()  # names of tasks
@@ -79,12 +79,12 @@ class Claims:
         assert known == (contributors, shares), f"round {number} was closed with {known[0]} and with {contributors}"
         self.met["a round without some"] += len(contributors) < self._plan.workers
         if not self._plan.servers:
-            hands = steppers(contributors, [worker in self._plan.mirrored for worker in contributors])
-            assert shares == len(hands), f"round {number}: {hands} step it in {shares} shares"
-            self.met["a share stepped for another"] += self._task != f"worker {hands[share]}"
-            self.met["stepped by some of its contributors"] += len(hands) < len(contributors)
+            agents = steppers(contributors, [worker in self._plan.mirrored for worker in contributors])
+            assert shares == len(agents), f"round {number}: {agents} step it in {shares} shares"
+            self.met["a share stepped for another"] += self._task != f"worker {agents[share]}"
+            self.met["stepped by some of its contributors"] += len(agents) < len(contributors)
         for worker in contributors:
-            pushed = self._host.exchange.raw("pushed")[worker]
+            pushed = self._host.dist_optimizer.raw("pushed")[worker]
             assert pushed == number, f"round {number} is averaged while worker {worker} is at {pushed}"
 
     def may_push(self, rank: int) -> None:
@@ -130,7 +130,7 @@ class Claims:
         if not self._plan.parts and self._steppers:
             last = max(self._steppers)
             assert self._is_complete(last), f"worker {rank} puts a checkpoint in place before round {last} is stepped"
-        passes, gone = self._passes(0), self._host.board.raw("gone")
+        passes, gone = self._passes(0), self._host.run_state.raw("gone")
         behind = [w for w in range(self._plan.places) if gone[w] != LEFT and passes[w] < passes[rank]]
         assert not gone[rank] or not behind, f"worker {rank}, which nobody waits for, puts a checkpoint before {behind}"
         self._putting.add(self._task)
@@ -182,7 +182,7 @@ class Claims:
     def norm(self, rank: int, value: float) -> None:
         """Worker ``rank`` has asked for a norm. All who do in a round are told the same, but who takes no part (1)."""
         if value != 1.0:
-            number = self._host.exchange.raw("asked")[rank]
+            number = self._host.dist_optimizer.raw("asked")[rank]
             told = self._norms.setdefault(number, {})
             told[rank] = value
             again = self._plan.grouped or not known.NORMS_OF_THE_DEAD  # a round may come again
@@ -193,29 +193,29 @@ class Claims:
         """Nobody passes the end of a pass before all who are not gone for good have finished it; who had nothing to
         read may where others evaluate, or where everybody stands. Nobody goes on at a tail for nothing."""
         assert rank not in self._leaving or self._task != f"worker {rank}", f"worker {rank} has not left"
-        board = self._host.board
+        run_state = self._host.run_state
         if not before or now or self._task != f"worker {rank}" or parked_at(before) >= LOADERS:
             return
-        if board.raw("settled")[rank] < board.raw("deaths")[rank]:
+        if run_state.raw("settled")[rank] < run_state.raw("deaths")[rank]:
             return  # a newcomer draws the consequences of the death of its own predecessor
         loader, workers = parked_at(before), range(self._plan.places)
-        passes, gone, parked = self._passes(loader), board.raw("gone"), board.raw("parked")
-        if before & (TAIL | DEAL):
-            may = board.raw("drained")[loader] > passes[rank] or (
-                board.raw("returned")[loader]
+        passes, gone, parked = self._passes(loader), run_state.raw("gone"), run_state.raw("parked")
+        if before & (TAIL | SHARDING):
+            may = run_state.raw("drained")[loader] > passes[rank] or (
+                run_state.raw("returned")[loader]
                 if before & TAIL
-                else board.raw("deals")[place_of(loader, passes[rank])] > deal_parked_at(before)
+                else run_state.raw("deals")[place_of(loader, passes[rank])] > sharding_parked_at(before)
             )
             if before & EMPTY and not may:
-                dead = board.raw("deaths")
+                dead = run_state.raw("deaths")
                 stand = all(parked[w] or gone[w] or dead[w] or w in self._killed for w in workers if w != rank)
-                may = board.raw("evaluated")[loader] or stand
+                may = run_state.raw("evaluated")[loader] or stand
             assert may, f"worker {rank} goes on from the tail of loader {loader}"
             return
         late = [other for other in workers if passes[other] < passes[rank] and gone[other] != LEFT]
-        if late and before & EMPTY and not board.raw("evaluated")[loader]:
+        if late and before & EMPTY and not run_state.raw("evaluated")[loader]:
             # Who stood there and has been killed since is no longer parked.
-            dead = board.raw("deaths")
+            dead = run_state.raw("deaths")
             late = [other for other in late if not parked[other] and not dead[other] and other not in self._killed]
         elif before & EMPTY:
             late = []  # an evaluation
@@ -223,10 +223,10 @@ class Claims:
 
     def _drains(self, loader: int, before: int, now: int) -> None:
         """A pass is drained when nothing has come back, and everybody is at its tail, has finished it, or leaves."""
-        board, passes = self._host.board, self._passes(loader)
-        assert not board.raw("returned")[loader], f"pass {now} is drained while batches lie on the table"
-        for worker, (gone, parked) in enumerate(zip(board.raw("gone"), board.raw("parked"), strict=False)):
-            at_tail = parked_at(parked) == loader and bool(parked & (TAIL | DEAL))
+        run_state, passes = self._host.run_state, self._passes(loader)
+        assert not run_state.raw("returned")[loader], f"pass {now} is drained while batches lie on the table"
+        for worker, (gone, parked) in enumerate(zip(run_state.raw("gone"), run_state.raw("parked"), strict=False)):
+            at_tail = parked_at(parked) == loader and bool(parked & (TAIL | SHARDING))
             is_own = self._task == f"worker {worker}"
             there = worker >= self._plan.places or gone or passes[worker] + (at_tail or is_own) >= now
             if not there and is_own:
@@ -237,34 +237,39 @@ class Claims:
     def _leaves(self, rank: int, before: int, now: int) -> None:
         """From here on rounds are closed without worker ``rank``, and without who stands at a tail that is not said to
         be drained: nobody may be held there by that worker alone."""
-        board, places = self._host.board, range(self._plan.places)
-        gone, parked = board.raw("gone"), board.raw("parked")
+        run_state, places = self._host.run_state, range(self._plan.places)
+        gone, parked = run_state.raw("gone"), run_state.raw("parked")
         if not now or gone[rank] != LEFT:
             return
         self._leaving.discard(rank)
         for worker in places:
             loader = parked_at(parked[worker])
-            if gone[worker] or worker == rank or not parked[worker] & (TAIL | DEAL) or board.raw("returned")[loader]:
+            if (
+                gone[worker]
+                or worker == rank
+                or not parked[worker] & (TAIL | SHARDING)
+                or run_state.raw("returned")[loader]
+            ):
                 continue
             passes = self._passes(loader)
             done = [one for one in places if one == rank or gone[one] == LEFT or passes[one] > passes[worker]]
             stand = [one for one in places if not gone[one] and parked[one] & ~EMPTY == parked[worker] & ~EMPTY]
             stand = [one for one in stand if passes[one] == passes[worker]]
             place = place_of(loader, passes[worker])
-            is_due = not board.raw("lost")[place] and {*done, *stand} == set(places)
-            newest = board.raw("deals")[place]
-            may = board.raw("drained")[loader] > passes[worker] or newest > deal_parked_at(parked[worker])
+            is_due = not run_state.raw("lost")[place] and {*done, *stand} == set(places)
+            newest = run_state.raw("deals")[place]
+            may = run_state.raw("drained")[loader] > passes[worker] or newest > sharding_parked_at(parked[worker])
             assert may or not is_due, f"worker {rank} has left, and worker {worker} is not told that a pass is drained"
 
     def _passes(self, loader: int) -> list[int]:
-        first = self._host.board.place("_passes")[0] + loader * self._plan.places
-        return [self._host.board.stored.get(first + worker, 0) for worker in range(self._plan.places)]
+        first = self._host.run_state.place("_passes")[0] + loader * self._plan.places
+        return [self._host.run_state.stored.get(first + worker, 0) for worker in range(self._plan.places)]
 
-    def deals(self, rank: int, number: int, deal: Deal) -> None:
+    def shardings(self, rank: int, number: int, sharding: ShardAssignment) -> None:
         """A worker reads a part of pass ``number``."""
-        self._sharers.setdefault(number, set()).add(rank)
-        self.met["another deal"] += bool(deal.before)
-        self.met["a third deal"] += len(deal.before) > 1
+        self._shard_owners.setdefault(number, set()).add(rank)
+        self.met["another deal"] += bool(sharding.before)
+        self.met["a third deal"] += len(sharding.before) > 1
 
     @property
     def _has_periods(self) -> bool:
@@ -290,8 +295,8 @@ class Claims:
         assert len(set(copy.values())) <= 1, f"worker {rank} computes on parts of different versions: {copy}"
         self._computing.add(rank)
         self._busy.add(rank)
-        if isinstance(self._plan.pace, Bounded) and (not self.kills or known.NEWCOMERS_JOIN_WITHIN_THE_BOUND):
-            clocks = self._host.exchange.raw("clocks")
+        if isinstance(self._plan.pace, Bounded) and (not self.kills or known.JOINERS_JOIN_WITHIN_THE_BOUND):
+            clocks = self._host.dist_optimizer.raw("clocks")
             slowest = min(self._busy, key=lambda other: clocks[other])
             ahead = clocks[rank] - clocks[slowest]
             assert ahead <= self._plan.pace.staleness, f"worker {rank} is {ahead} steps ahead of worker {slowest}"
@@ -313,25 +318,25 @@ class Claims:
         self.kills += 1
         self._killed.add(rank)
         self._leaving.discard(rank)
-        before = self._host.board.raw("deaths")[rank]
+        before = self._host.run_state.raw("deaths")[rank]
         self.met["killed again"] += before > 0
-        self.met["killed before it joined"] += before > 0 and self._host.board.raw("gone")[rank] == AWAY
+        self.met["killed before it joined"] += before > 0 and self._host.run_state.raw("gone")[rank] == AWAY
         self.met["killed in a step"] += f"worker {rank}" in self.stepping
         self.stepping.discard(f"worker {rank}")
         self._putting.discard(f"worker {rank}")
-        in_hand = self._reading.pop(rank, [])
+        current_batch = self._reading.pop(rank, [])
         counted, read = set(self.counted), self._read_by.pop(rank, [])
         in_period = [batch for batch in read if self._has_periods and batch not in counted]
-        self._with_killed += [(rank, batch) for batch in in_hand]
+        self._with_killed += [(rank, batch) for batch in current_batch]
         self._in_periods += [(rank, batch) for batch in in_period]
         drawn = self._drawn.pop(rank, [])
-        self.fallen |= {*in_hand, *in_period} & {*drawn[: -self._plan.ring]}
+        self.fallen |= {*current_batch, *in_period} & {*drawn[: -self._plan.ring]}
         self.leave(rank)
 
     def leave(self, rank: int) -> None:
         self._computing.discard(rank)
         self._busy.discard(rank)
-        self.in_hand += self._reading.pop(rank, [])
+        self.current_batch += self._reading.pop(rank, [])
 
     # --- where each worker steps its own parameters ---
 
@@ -364,19 +369,19 @@ class Claims:
     def check(self) -> None:
         """When all have ended."""
         self._check_steps()
-        failures = self._host.exchange.raw("versions")[0]
+        failures = self._host.dist_optimizer.raw("versions")[0]
         assert not failures or self.kills or self._plan.wishes, f"{failures} all-reduces failed, and nobody had died"
-        counted, read, in_hand = Counter(self.counted), Counter(self.read_batches), Counter(self.in_hand)
+        counted, read, current_batch = Counter(self.counted), Counter(self.read_batches), Counter(self.current_batch)
         assert counted <= read, f"counted, but not read: {counted - read}"
         if not self.kills and not isinstance(self._plan.pace, Quorum | Local):  # may drop pushes, or local steps
-            assert counted + in_hand == read, f"read {read}, counted {counted}, in hand {in_hand}"
+            assert counted + current_batch == read, f"read {read}, counted {counted}, in hand {current_batch}"
         if self._plan.trains_on_all:
             counted += Counter(self._before)
             twice = sorted(batch for batch, times in counted.items() if times > 1)
             assert not twice, f"counted twice: {twice}"
-            missing = sorted(set(self._due()) - set(counted) - set(in_hand) - self._gone_with_killed())
+            missing = sorted(set(self._due()) - set(counted) - set(current_batch) - self._gone_with_killed())
             assert not missing, f"not counted: {missing}"
-            self._check_ledger(counted)
+            self._check_lease_table(counted)
 
     def _gone_with_killed(self) -> set[Batch]:
         """What they had in hand comes again by lease, but where nobody was left for it, or the ring was too short."""
@@ -387,7 +392,7 @@ class Claims:
         gone = (*self._with_killed, *self._in_periods)
         return {batch for rank, batch in gone if rank in self.given_up} | self.fallen
 
-    def _check_ledger(self, counted: Counter[Batch]) -> None:
+    def _check_lease_table(self, counted: Counter[Batch]) -> None:
         words = self._host.ledgers[0].stored
         if self._plan.leased and words.get(0) and not self.given_up:
             epoch, committed = words[0] - 1, words.get(2, 0)
@@ -406,7 +411,7 @@ class Claims:
         given up, behind all that the others have."""
         plan = self._plan
         if not plan.parts:
-            pushed = dict(enumerate(self._host.exchange.raw("pushed")[: plan.places]))
+            pushed = dict(enumerate(self._host.dist_optimizer.raw("pushed")[: plan.places]))
             last = max((number for rank, number in pushed.items() if rank not in self.given_up), default=0)
             empty = set(range(self._number + 1, max(self._steppers, default=0))) - set(self._steppers)
             # Those in which only the dead had asked for a norm.
@@ -414,9 +419,9 @@ class Claims:
             for number in self._steppers:
                 assert self._is_complete(number) or number > last, f"round {number} is not stepped whole"
             return
-        applied = self._host.exchange.raw("applied")
-        start, stop = self._host.exchange.place("log")
-        log = Log([self._host.exchange.stored.get(place, 0) for place in range(start, stop)], plan.places)
+        applied = self._host.dist_optimizer.raw("applied")
+        start, stop = self._host.dist_optimizer.place("log")
+        log = Log([self._host.dist_optimizer.stored.get(place, 0) for place in range(start, stop)], plan.places)
         left = range(min(applied) + 1, log.appended + 1)
         of_others = [number for number in left if log.entry(number).by not in self.given_up]
         assert not of_others, f"entries {of_others} of {log.appended} are not applied everywhere: {applied}"
@@ -434,7 +439,7 @@ class Claims:
         """Every batch; where they are dealt by number not those of a pass of which everybody was given up."""
         due = []
         for number, count in enumerate(self._plan.batches):
-            left = self._sharers.get(number, set()) - self._lost.get(number, set())
+            left = self._shard_owners.get(number, set()) - self._lost.get(number, set())
             if left or self._plan.leased or not self.given_up:
                 due += [(number, ordinal) for ordinal in range(count)]
         return due

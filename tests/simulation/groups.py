@@ -50,7 +50,7 @@ class SimulatedGroup:
 
 
 class SimulatedGroups:
-    """As engine/exchange/process_groups.py."""
+    """As core/exchange/process_groups.py."""
 
     def __init__(self, host: Host, backend: str, path: Any, rank: int) -> None:
         self._host, self._rank = host, rank
@@ -89,7 +89,7 @@ class SimulatedGroups:
 
 
 class SimulatedBackward:
-    """As engine/exchange/during_backward.py, with two buckets."""
+    """As core/exchange/overlapped_allreduce.py, with two buckets."""
 
     def __init__(self, host: Host, rank: int) -> None:
         self._random = random.Random(rank)
@@ -127,7 +127,7 @@ class SimulatedBackward:
 
 
 class SimulatedDevice:
-    """As engine/exchange/device_gradients.py. The parameters are the steps that they have had."""
+    """As core/exchange/device_gradients.py. The parameters are the steps that they have had."""
 
     own_step: Callable[[], Any]
 

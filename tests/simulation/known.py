@@ -6,13 +6,13 @@ A name is True once paceline holds it; README.md tells the stories.
 from __future__ import annotations
 
 # Evaluations that a newcomer's script makes while it catches up.
-NEWCOMERS_EVALUATE_WITHIN_PASSES = True
-NEWCOMERS_EVALUATE_IN_TRAINING_MODE = True
-NEWCOMERS_EVALUATE_NOTHING = True
+JOINERS_EVALUATE_WITHIN_PASSES = True
+JOINERS_EVALUATE_IN_TRAINING_MODE = True
+JOINERS_EVALUATE_NOTHING = True
 # An evaluation in training mode, while the script still has the accumulated gradient of a dummy batch.
-NEWCOMERS_EVALUATE_WITH_A_GRADIENT = True
+JOINERS_EVALUATE_WITH_A_GRADIENT = True
 # A step that a newcomer's script takes outside of its loops as soon as it has caught up.
-NEWCOMERS_STEP_AFTER_BREAKS = True
+JOINERS_STEP_AFTER_BREAKS = True
 # A pass by lease with fewer batches than there are workers; from a stream.
 FEWER_LEASES_THAN_WORKERS = True
 STREAMS_ARE_LEASED = True
@@ -29,7 +29,7 @@ SERVERS_SEE_EMPTY_ROUNDS = True
 # One dies that has asked for the norm of a round and not pushed it; others may come to that round yet.
 NORMS_OF_THE_DEAD = True
 # At pace bounded a newcomer takes up the clock of the slowest, and counts some time later.
-NEWCOMERS_JOIN_WITHIN_THE_BOUND = True
+JOINERS_JOIN_WITHIN_THE_BOUND = True
 # In a run that goes on from a checkpoint all that could have taken it up are dead before they have.
 RESUMED_ARE_KILLED_AT_ONCE = True
 # A death gives back batches while a round that it is in is not over, and frees who waits for them at the tail.

@@ -1,5 +1,5 @@
-"""Simulates the hands of a run with the real ``Succession``: beats are delayed, cables cut and machines lost, at any
-beat. ``python -m tests.simulation.machines N`` tries N random schedules."""
+"""Simulates the hands of a run with the real ``LeaderElection``: beats are delayed, cables cut and machines lost, at
+any beat. ``python -m tests.simulation.machines N`` tries N random schedules."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from collections import deque
 from collections.abc import Callable
 from itertools import permutations
 
-from paceline.protocol.hosts.succession import LOST_TICKS, NO_COPY, Beat, Succession
+from paceline.protocol.hosts.leader_election import LOST_TICKS, NO_COPY, ElectionHeartbeat, LeaderElection
 
-MOST_DELAY_TICKS = 4
+MAX_DELAY_TICKS = 4
 CALM_TICKS = 3 * LOST_TICKS  # after so long without a fault, a run must have settled
 _SAVE_TICKS = 7
 
@@ -19,28 +19,30 @@ _SAVE_TICKS = 7
 class Machines:
     """Machines with one worker each. ``fault`` is called before each beat arrives. Broken laws raise AssertionError."""
 
-    def __init__(self, count: int, seed: int = 0, kind: type[Succession] = Succession, fewest: int | None = 1) -> None:
-        self._new: Callable[..., Succession] = lambda me, **more: kind(me, [1] * count, fewest, **more)
-        self.hands = {me: self._new(me, leads=me == 0) for me in range(count)}
+    def __init__(
+        self, count: int, seed: int = 0, kind: type[LeaderElection] = LeaderElection, fewest: int | None = 1
+    ) -> None:
+        self._new: Callable[..., LeaderElection] = lambda me, **more: kind(me, [1] * count, fewest, **more)
+        self.agents = {me: self._new(me, leads=me == 0) for me in range(count)}
         self.random, self.now, self.beats, self.takeovers = random.Random(seed), 0, 0, 0
         self.cuts: set[frozenset[int]] = set()
-        self.delays = range(MOST_DELAY_TICKS)
+        self.delays = range(MAX_DELAY_TICKS)
         self.trained = {0: 0}  # by machine: the samples of its coordinator
         self.fault: Callable[[], None] = lambda: None
-        self._wires = {pair: deque[tuple[int, Beat]]() for pair in permutations(range(count), 2)}
+        self._wires = {pair: deque[tuple[int, ElectionHeartbeat]]() for pair in permutations(range(count), 2)}
 
     @property
     def leaders(self) -> list[int]:
-        return [me for me, hand in self.hands.items() if hand.leads]
+        return [me for me, agent in self.agents.items() if agent.leads]
 
     def lose(self, machine: int) -> None:
-        self.hands.pop(machine, None)
+        self.agents.pop(machine, None)
         self.trained.pop(machine, None)
 
     def boot(self, machine: int) -> None:
         """Starts a new hand, which knows nothing. Its links are new as well."""
-        if machine not in self.hands:
-            self.hands[machine] = self._new(machine)
+        if machine not in self.agents:
+            self.agents[machine] = self._new(machine)
             for pair, wire in self._wires.items():
                 if machine in pair:
                     wire.clear()
@@ -52,58 +54,58 @@ class Machines:
     def run(self, ticks: int) -> None:
         for _ in range(ticks):
             self.now += 1
-            for me in self.random.sample(list(self.hands), len(self.hands)):
+            for me in self.random.sample(list(self.agents), len(self.agents)):
                 self._tick(me)
                 self._deliver()
 
     def _tick(self, me: int) -> None:
-        if (hand := self.hands.get(me)) is None:
+        if (agent := self.agents.get(me)) is None:
             return
-        if hand.leads:
-            self._train(me, hand)
-        self._checked(me, hand.tick)
+        if agent.leads:
+            self._train(me, agent)
+        self._checked(me, agent.tick)
         for (sender, _), wire in self._wires.items():
             if sender == me:
-                wire.append((self.now + self.random.choice(self.delays), hand.beat))
-        if hand.is_over:
+                wire.append((self.now + self.random.choice(self.delays), agent.beat))
+        if agent.is_over:
             self.lose(me)
 
-    def _train(self, me: int, hand: Succession) -> None:
-        self.trained[me] += len(hand.present)
-        hand.trained(self.trained[me])
-        standby = hand.standby
+    def _train(self, me: int, agent: LeaderElection) -> None:
+        self.trained[me] += len(agent.present)
+        agent.trained(self.trained[me])
+        standby = agent.standby
         if self.now % _SAVE_TICKS == 0:
-            hand.saved = hand.samples
-        if standby is not None and frozenset((me, standby)) not in self.cuts and (other := self.hands.get(standby)):
-            other.saved = hand.saved if other.hears and other.obeys(hand.term) else other.saved
+            agent.saved = agent.samples
+        if standby is not None and frozenset((me, standby)) not in self.cuts and (other := self.agents.get(standby)):
+            other.saved = agent.saved if other.hears and other.obeys(agent.term) else other.saved
 
     def _deliver(self) -> None:
         for (sender, me), wire in self._wires.items():
             while wire and wire[0][0] <= self.now:
-                if frozenset((sender, me)) in self.cuts or me not in self.hands:
+                if frozenset((sender, me)) in self.cuts or me not in self.agents:
                     while len(wire) > LOST_TICKS:  # a link repeats the beats of a short cut
                         wire.popleft()
                     break
                 beat = wire.popleft()[1]
                 self.beats += 1
                 self.fault()
-                if me in self.hands and frozenset((sender, me)) not in self.cuts:
-                    self._checked(me, self.hands[me].hear, sender, beat)
+                if me in self.agents and frozenset((sender, me)) not in self.cuts:
+                    self._checked(me, self.agents[me].hear, sender, beat)
 
     def _checked(self, me: int, call: Callable[..., None], *arguments: object) -> None:
-        hand = self.hands[me]
-        term, led, heard = hand.term, hand.leads, hand.hears
+        agent = self.agents[me]
+        term, led, heard = agent.term, agent.leads, agent.hears
         call(*arguments)
-        assert hand.term >= term, "a hand's term has decreased"
-        if hand.term.coordinator != term.coordinator:
-            assert not hand.obeys(term), "a hand obeys an old coordinator"
+        assert agent.term >= term, "a hand's term has decreased"
+        if agent.term.coordinator != term.coordinator:
+            assert not agent.obeys(term), "a hand obeys an old coordinator"
             assert led or not heard or not arguments, "a hand has left a leader that it hears"
-        if hand.leads and not led:
-            assert hand.saved != NO_COPY, "a hand has taken over without a copy"
-            self.trained[me], self.takeovers = hand.saved, self.takeovers + 1
-        if led and not hand.leads:
-            assert isinstance(rival := arguments[1], Beat)
-            assert rival.samples >= hand.saved, "a leader has yielded to one with fewer samples"
+        if agent.leads and not led:
+            assert agent.saved != NO_COPY, "a hand has taken over without a copy"
+            self.trained[me], self.takeovers = agent.saved, self.takeovers + 1
+        if led and not agent.leads:
+            assert isinstance(rival := arguments[1], ElectionHeartbeat)
+            assert rival.samples >= agent.saved, "a leader has yielded to one with fewer samples"
             del self.trained[me]
 
     def settle(self) -> None:
@@ -111,15 +113,15 @@ class Machines:
         self.fault = lambda: None
         self.cuts.clear()
         self.run(CALM_TICKS)
-        if any(hand.saved != NO_COPY for hand in self.hands.values()):
+        if any(agent.saved != NO_COPY for agent in self.agents.values()):
             assert len(self.leaders) == 1, f"the leaders are {self.leaders}"
-            assert self.hands[self.leaders[0]].present == sorted(self.hands), "a hand has not joined"
+            assert self.agents[self.leaders[0]].present == sorted(self.agents), "a hand has not joined"
             takeovers = self.takeovers
-            self.run(LOST_TICKS + MOST_DELAY_TICKS)
+            self.run(LOST_TICKS + MAX_DELAY_TICKS)
             assert self.takeovers == takeovers, "a takeover without a fault"
 
 
-def random_schedule(seed: int, kind: type[Succession] = Succession) -> None:
+def random_schedule(seed: int, kind: type[LeaderElection] = LeaderElection) -> None:
     count = 2 + seed % 4
     world = Machines(count, seed, kind)
     chance = world.random

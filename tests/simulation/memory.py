@@ -1,7 +1,7 @@
 """Shared memory of which every read and write is a turn, and paceline's own views of it: board, exchange, leases.
 
 What the classes here replace is only how memory is got and laid out. What is done with it is paceline's code:
-``Board``, ``Journal``, ``Log``, ``Slot``, ``Undo``, ``Ledger`` and ``Leases`` are the real ones.
+``RunState``, ``Journal``, ``Log``, ``Slot``, ``Undo``, ``LeaseTable`` and ``Leases`` are the real ones.
 """
 
 from __future__ import annotations
@@ -10,19 +10,19 @@ from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import Any
 
-from paceline.data import ledger
-from paceline.data.ledger import _BEGUN, _END, _EPOCH, Ledger
-from paceline.data.ledger import words_needed as ledger_words
-from paceline.engine.epochs.leases import Leases
-from paceline.memory.board import COLLECTIVES, Board, layout
-from paceline.memory.deal_shares import PASSES, Shares
-from paceline.memory.journal import Journal
-from paceline.memory.ordered import FixedWords
-from paceline.memory.slots import ExchangeMemory
-from paceline.memory.worker_slot import Slot
-from paceline.params.undo import HEADER_WORDS, Undo
-from paceline.protocol import log
-from paceline.protocol.rounds import LEFT
+from paceline.core.data import lease_table
+from paceline.core.data.lease_table import _BEGUN, _END, _EPOCH, LeaseTable
+from paceline.core.data.lease_table import words_needed as lease_table_words
+from paceline.core.epochs.leases import Leases
+from paceline.core.memory.atomics import FixedWords
+from paceline.core.memory.journal import Journal
+from paceline.core.memory.optimizer_memory import OptimizerMemory
+from paceline.core.memory.run_state import COLLECTIVES, RunState, layout
+from paceline.core.memory.sharding_state import PASSES, ShardingState
+from paceline.core.memory.worker_slot import Slot
+from paceline.core.params.undo import HEADER_WORDS, Undo
+from paceline.protocol import update_log
+from paceline.protocol.sync_steps import LEFT
 from tests.simulation.scheduler import Scheduler, Task
 
 _MOST = 64
@@ -123,15 +123,15 @@ class Host:
         stops = [*starts[1:], max(place.stop for place in places.values())]
         columns = {"header": starts[0]}
         columns |= {name: stop - place.start for (name, place), stop in zip(places.items(), stops, strict=True)}
-        self.board = Segment(scheduler, columns)
+        self.run_state = Segment(scheduler, columns)
         self.over = False  # has the launcher told the servers so?
         self.resumed: Any = None  # the checkpoint that the run goes on from
-        self.board.stored |= {13: begin, 10: begin, 12: begin_servers, 14: begin_servers}
-        self.board.stored |= {places["gone"].start + place: LEFT for place in range(begin, workers)}
-        self.board.stored |= {places["out"].start + place: 1 for place in range(begin, workers)}
-        self.board_floats = Segment(scheduler, columns)
-        members, seats = workers + servers, parts or servers or workers
-        self.exchange = Segment(
+        self.run_state.stored |= {13: begin, 10: begin, 12: begin_servers, 14: begin_servers}
+        self.run_state.stored |= {places["gone"].start + place: LEFT for place in range(begin, workers)}
+        self.run_state.stored |= {places["out"].start + place: 1 for place in range(begin, workers)}
+        self.run_state_floats = Segment(scheduler, columns)
+        members, runtimes = workers + servers, parts or servers or workers
+        self.dist_optimizer = Segment(
             scheduler,
             {
                 "pushed": workers,
@@ -148,13 +148,13 @@ class Host:
                 "versions": 3,
                 "applied": parts,
                 "clocks": workers,
-                "undo": seats * HEADER_WORDS,
-                "log": log.words_needed(workers) if parts else 0,
+                "undo": runtimes * HEADER_WORDS,
+                "log": update_log.words_needed(workers) if parts else 0,
             },
         )
         self.slots = [SimulatedSlot(Segment(scheduler, {f"slot {worker}": 32})) for worker in range(workers)]
         # Told of what is written there: the place in the column, the value before, the value now.
-        self.boards: dict[Task, SimulatedBoard] = {}
+        self.boards: dict[Task, SimulatedRunState] = {}
         self.on_park: Callable[[int, int, int], None] | None = None
         self.on_drain: Callable[[int, int, int], None] | None = None
         self.on_leave: Callable[[int, int, int], None] | None = None
@@ -162,7 +162,7 @@ class Host:
         self.on_draw: Callable[[int, tuple[int, int]], None] | None = None
         self.groups: dict[str, Any] = {}  # process groups, and what a worker has stored of its parameters
         self.stored_steps: dict[int, Any] = {}
-        self.ledgers = [Segment(scheduler, {"ledger": ledger_words(workers)}, alone=True) for _ in range(LOADERS)]
+        self.ledgers = [Segment(scheduler, {"ledger": lease_table_words(workers)}, alone=True) for _ in range(LOADERS)]
 
     def break_groups(self) -> None:
         """Has all who wait in a collective look whether a member has died."""
@@ -170,36 +170,38 @@ class Host:
             self.scheduler.wake(group)
 
 
-class SimulatedBoard(Board):
+class SimulatedRunState(RunState):
     """A process's view of the board."""
 
     def __init__(self, host: Host) -> None:
         assert host.scheduler.current is not None
         host.boards[host.scheduler.current] = self
-        words: Any = host.board.words
-        self._journal = host.board.column("_journal").private()  # type: ignore[assignment]
-        self._view(words, host.board_floats.words, 0, host.workers, host.servers)  # type: ignore[arg-type]
+        words: Any = host.run_state.words
+        self._journal = host.run_state.column("_journal").private()  # type: ignore[assignment]
+        self._view(words, host.run_state_floats.words, 0, host.workers, host.servers)  # type: ignore[arg-type]
         self.cores = 0
         start = self.layout["deals"].start
-        self.deals = self.journal.watch(0, start, start + LOADERS * PASSES)
-        self.shares = Shares(self.deals, self.lost, self._shares, self._outs, host.workers)
+        self.shardings = self.journal.watch(0, start, start + LOADERS * PASSES)
+        self.shares = ShardingState(self.shardings, self.lost, self._shares, self._outs, host.workers)
         # For the launcher's watch alone, which is not played; when they are written depends on a clock.
-        self.in_hand, self.longest_ns = [0] * host.workers, [0] * host.workers
+        self.current_batch, self.longest_ns = [0] * host.workers, [0] * host.workers
         self.parked.on_write = host.on_park  # type: ignore[attr-defined]
         self.out.on_write = host.on_leave  # type: ignore[attr-defined]
         self.drained._memory.on_write = host.on_drain  # type: ignore[attr-defined]
-        self._known = {loader: super(SimulatedBoard, self).passes(loader) for loader in (*range(LOADERS), COLLECTIVES)}
+        self._known = {
+            loader: super(SimulatedRunState, self).passes(loader) for loader in (*range(LOADERS), COLLECTIVES)
+        }
         self._unknown: Any = (0,) * host.workers
 
     def may_sleep_through(self, host: Host, task: Task) -> bool:
         """A sleeper looks again within half a second. Does it have to? For the simulation: no turn."""
-        if sum(host.board.stored.get(place, 0) for place in _ALARMS) != self._heard:
+        if sum(host.run_state.stored.get(place, 0) for place in _ALARMS) != self._heard:
             return True  # the launcher's call came between its last look and its sleep
         if host.over:
             return True  # the launcher's message to a server came then
-        if task.name.startswith("server") and host.board.stored[14] <= int(task.name.split()[1]):
+        if task.name.startswith("server") and host.run_state.stored[14] <= int(task.name.split()[1]):
             return True  # so did the word that it is to leave
-        deaths = host.board.raw("deaths")[: host.workers]
+        deaths = host.run_state.raw("deaths")[: host.workers]
         servers = range(host.workers, self.members)
         if any(deaths) and task.name.startswith("worker") and task.asleep_on in map(self._event_of, servers):
             return True  # it is parked and waits for a round, to settle a death in it; others free it in the meantime
@@ -219,10 +221,10 @@ class SimulatedBoard(Board):
 
 
 class Futexes:
-    """What the kernel does for ``memory/board.py``: sleeping on words of the board."""
+    """What the kernel does for ``core/memory/run_state.py``: sleeping on words of the board."""
 
     def __init__(self, host: Host) -> None:
-        self._scheduler, self._stored = host.scheduler, host.board.stored
+        self._scheduler, self._stored = host.scheduler, host.run_state.stored
 
     def wait(self, address: int, seen: int, timeout_s: float) -> None:
         self._scheduler.turn()
@@ -235,7 +237,7 @@ class Futexes:
 
 
 class SimulatedLock:
-    """The run's lock, as memory/lock.py uses the journal around what the kernel does."""
+    """The run's lock, as core/memory/lock.py uses the journal around what the kernel does."""
 
     def __init__(self, scheduler: Scheduler, journal: Journal) -> None:
         self._scheduler, self.journal = scheduler, journal
@@ -283,17 +285,17 @@ class SimulatedSlot(Slot):
 
 
 class SimulatedMemory:
-    """A process's view of an exchange's segment, as memory/slots.py's ``ExchangeMemory``."""
+    """A process's view of an exchange's segment, as core/memory/optimizer_memory.py's ``OptimizerMemory``."""
 
-    data_position, losses, requests = ExchangeMemory.data_position, ExchangeMemory.losses, ExchangeMemory.requests
+    data_position, losses, requests = OptimizerMemory.data_position, OptimizerMemory.losses, OptimizerMemory.requests
 
     def __init__(self, host: Host) -> None:
-        segment = self._segment = host.exchange
+        segment = self._segment = host.dist_optimizer
         self.pushed, self.stepped = segment.column("pushed"), segment.column("stepped")
         self.asked, self.answered = segment.column("asked"), segment.column("answered")
         self.loads: Any = segment.column("loads")
         self.since, self.attached = segment.column("since"), segment.column("attached")
-        self.crew = segment.column("crew")
+        self.server_group = segment.column("crew")
         self.stages, self.held = segment.column("stages"), segment.column("held")
         self.early = segment.column("early")
         self.versions = segment.column("versions")
@@ -303,7 +305,7 @@ class SimulatedMemory:
             Undo(undo[start : start + HEADER_WORDS], None)  # type: ignore[arg-type]  # nothing is torn, nothing saved
             for start in range(0, len(undo), HEADER_WORDS)
         ]
-        self.log = log.Log(segment.column("log"), host.workers)
+        self.log = update_log.Log(segment.column("log"), host.workers)
         self.slots = host.slots
         self.batch_slots = ()  # batches.py plays --batches-per-step
         self.offered = [0] * host.workers  # nobody is on another host
@@ -312,10 +314,10 @@ class SimulatedMemory:
         journal.map(number, self._segment.words)
         self.loads = journal.watch(number, *self._segment.place("loads"))
         kept = journal.watch(number, *self._segment.place("log"))
-        self.log = log.Log(self.log.words, len(self.slots), kept)
+        self.log = update_log.Log(self.log.words, len(self.slots), kept)
 
 
-class WatchedLedger(Ledger):
+class WatchedLeaseTable(LeaseTable):
     """The real one, which tells who has drawn which batch."""
 
     on_draw: Callable[[int, tuple[int, int]], None] | None
@@ -332,8 +334,8 @@ class SimulatedLeases(Leases):
     ) -> None:
         segment, words = 100 + loader, host.ledgers[loader].words
         journal.map(segment, words)
-        self.ledger = WatchedLedger(journal.watch(segment, 0, len(words)), host.workers)
-        self.ledger.on_draw = host.on_draw if loader == 0 else None
+        self.lease_table = WatchedLeaseTable(journal.watch(segment, 0, len(words)), host.workers)
+        self.lease_table.on_draw = host.on_draw if loader == 0 else None
         self._lock, self._rank, self._workers, self._tell = lock, rank, host.workers, tell
         self._begun, self._total, self._secured, self._is_exhausted = 0, None, None, False
         self._stored = host.ledgers[loader].stored
@@ -348,6 +350,6 @@ class SimulatedLeases(Leases):
     def _unbegun(self) -> Iterator[int]:
         """What others have drawn and not begun: no turn."""
         for other in set(range(self._workers)) - {self._rank}:
-            start = self.ledger._start(other)
+            start = self.lease_table._start(other)
             for place in range(self._stored.get(start + _BEGUN, 0), self._stored.get(start + _END, 0)):
-                yield self._stored.get(start + 4 + place % ledger.RING, 0)
+                yield self._stored.get(start + 4 + place % lease_table.RING, 0)

@@ -27,31 +27,53 @@ from typing import Any
 
 import pytest
 
-from paceline.data import ledger
-from paceline.memory import roll
-from paceline.protocol import attempts, audit, batch_claims, deals, early_averages, log, round_ends, rounds, who_is_out
-from paceline.protocol.hosts import host_pushes
+from paceline.core.data import lease_table
+from paceline.core.memory import participants
+from paceline.protocol import (
+    allreduce_commit,
+    audit,
+    batch_claims,
+    exclusion,
+    overlap_rules,
+    sharding,
+    step_completion,
+    sync_steps,
+    update_log,
+)
+from paceline.protocol.hosts import host_aggregation_rules
 from tests.simulation.__main__ import schedule
 from tests.simulation.batches import BATCHES
 from tests.simulation.plans import GROUPS, WORLDS
 
-MODULES = (rounds, who_is_out, roll, round_ends, deals, log, ledger, attempts, early_averages, batch_claims, audit)
-UNPLAYED = (host_pushes,)  # no schedule has remote workers: by unit tests alone
+MODULES = (
+    sync_steps,
+    exclusion,
+    participants,
+    step_completion,
+    sharding,
+    update_log,
+    lease_table,
+    allreduce_commit,
+    overlap_rules,
+    batch_claims,
+    audit,
+)
+UNPLAYED = (host_aggregation_rules,)  # no schedule has remote workers: by unit tests alone
 SEEDS = 1000
 _TESTS = Path(__file__).parents[1] / "unit"
 UNIT_TESTS = {
     audit: _TESTS / "protocol" / "test_batch_claims.py",
     batch_claims: _TESTS / "protocol" / "test_batch_claims.py",
-    attempts: _TESTS / "protocol" / "test_attempts.py",
-    early_averages: _TESTS / "protocol" / "test_early_averages.py",
-    rounds: _TESTS / "protocol" / "test_rounds.py",
-    who_is_out: _TESTS / "protocol" / "test_rounds.py",
-    roll: _TESTS / "memory" / "test_roll.py",
-    round_ends: _TESTS / "protocol" / "test_rounds.py",
-    deals: _TESTS / "protocol" / "test_deals.py",
-    host_pushes: _TESTS / "protocol" / "test_host_pushes.py",
-    log: _TESTS / "protocol" / "test_log.py",
-    ledger: _TESTS / "data" / "test_ledger.py",
+    allreduce_commit: _TESTS / "protocol" / "test_attempts.py",
+    overlap_rules: _TESTS / "protocol" / "test_early_averages.py",
+    sync_steps: _TESTS / "protocol" / "test_rounds.py",
+    exclusion: _TESTS / "protocol" / "test_rounds.py",
+    participants: _TESTS / "memory" / "test_roll.py",
+    step_completion: _TESTS / "protocol" / "test_rounds.py",
+    sharding: _TESTS / "protocol" / "test_deals.py",
+    host_aggregation_rules: _TESTS / "protocol" / "test_host_pushes.py",
+    update_log: _TESTS / "protocol" / "test_log.py",
+    lease_table: _TESTS / "data" / "test_ledger.py",
 }
 _LIMIT_S = 120.0
 _ROOM_BYTES = 3 << 30  # a loop that never ends may fill memory
@@ -86,12 +108,18 @@ class Mutant:
     @property
     def worlds(self) -> tuple[str, ...]:
         """Where it matters most."""
-        if self.module in (attempts, early_averages):
+        if self.module in (allreduce_commit, overlap_rules):
             return (GROUPS,)
         if self.module in (batch_claims, audit):
             return (BATCHES,)
-        in_rounds = self.module in (rounds, round_ends) and self.function not in ("quorum_met", "within_bound")
-        return WORLDS if self.module in (who_is_out, roll, deals, ledger) else ("rounds",) if in_rounds else ("log",)
+        in_rounds = self.module in (sync_steps, step_completion) and self.function not in ("quorum_met", "within_bound")
+        return (
+            WORLDS
+            if self.module in (exclusion, participants, sharding, lease_table)
+            else ("rounds",)
+            if in_rounds
+            else ("log",)
+        )
 
     @property
     def place(self) -> str:

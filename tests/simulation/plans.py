@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, replace
 
-from paceline.data.ledger import RING
+from paceline.core.data.lease_table import RING
 from paceline.paces import Async, Bounded, Local, Pace, Quorum, Sync
 from tests.simulation import known
 
@@ -43,7 +43,7 @@ class Plan:
     says_eval: bool  # does the script call model.eval()?
     clips: int  # norms that are asked for with each step
     kill_every: float | None  # turns between kills, on average
-    most_kills: int
+    max_kills: int
     gives_up: float  # how often nobody takes the place of one that has died
     weights: tuple[int, ...]  # how fast each worker is
     places: int  # how many workers there may be
@@ -132,7 +132,7 @@ def draw(random_: random.Random, world: str, more: random.Random, rare: random.R
         says_eval=random_.random() < 0.5,
         clips=_norms(random_) if isinstance(pace, Sync) else 0,
         kill_every=random_.choice((None, None, 100.0, 300.0, 1000.0)),
-        most_kills=random_.choice((1, 2, 6)),
+        max_kills=random_.choice((1, 2, 6)),
         gives_up=random_.choice((0.0, 0.0, 0.5)),
         weights=tuple(random_.choice((1, 1, 1, 20)) for _ in range(workers)),
         places=workers,
@@ -279,24 +279,24 @@ def _without_what_is_known(plan: Plan) -> Plan:
     if isinstance(plan.pace, Quorum) and not known.QUORUMS_EVALUATE_WITHIN_PASSES:
         plan = replace(plan, evaluates_every=None)
     if plan.kill_every is not None or plan.wishes or plan.checkpoint_every is not None:
-        plan = _without_what_newcomers_cannot(plan)
+        plan = _without_what_joiners_cannot(plan)
     if plan.leased and not known.FEWER_LEASES_THAN_WORKERS:
         reducers = tuple(one if len(one) >= plan.places else tuple(range(plan.places)) for one in plan.reducers)
         plan = replace(plan, batches=tuple(map(len, reducers)), reducers=reducers, to_evaluate=plan.places)
     return plan
 
 
-def _without_what_newcomers_cannot(plan: Plan) -> Plan:
+def _without_what_joiners_cannot(plan: Plan) -> Plan:
     looks_like_training = not plan.says_eval or plan.to_evaluate < plan.workers
-    if looks_like_training and not known.NEWCOMERS_EVALUATE_WITHIN_PASSES:
+    if looks_like_training and not known.JOINERS_EVALUATE_WITHIN_PASSES:
         plan = replace(plan, evaluates_every=None)
-    if not known.NEWCOMERS_EVALUATE_IN_TRAINING_MODE:
+    if not known.JOINERS_EVALUATE_IN_TRAINING_MODE:
         plan = replace(plan, says_eval=True)
-    if not known.NEWCOMERS_EVALUATE_WITH_A_GRADIENT and any(max(one.accumulate) > 1 for one in plan.scripts):
+    if not known.JOINERS_EVALUATE_WITH_A_GRADIENT and any(max(one.accumulate) > 1 for one in plan.scripts):
         plan = replace(plan, says_eval=True)
-    if not known.NEWCOMERS_EVALUATE_NOTHING:
+    if not known.JOINERS_EVALUATE_NOTHING:
         plan = replace(plan, to_evaluate=plan.workers)
-    if not known.NEWCOMERS_STEP_AFTER_BREAKS:
+    if not known.JOINERS_STEP_AFTER_BREAKS:
         scripts = (replace(script, steps_after_break=(False,) * len(plan.batches)) for script in plan.scripts)
         plan = replace(plan, scripts=tuple(scripts))
     if plan.servers and not known.SERVERS_SEE_EMPTY_ROUNDS:

@@ -108,7 +108,7 @@ class Scheduler:
             raise Killed
         task.asleep_on = on
         self._ready.remove(task)
-        self._hand_over(task, self._next())
+        self._prepare_to_leave(task, self._next())
 
     def wake(self, on: Hashable) -> None:
         for task in self._tasks:
@@ -173,7 +173,7 @@ class Scheduler:
                 task.naps_until = self.turns + int(self._naps.expovariate(1 / _NAP))
             other = self._choose()
             if other is not task:
-                self._hand_over(task, other)
+                self._prepare_to_leave(task, other)
         self._next_event = min(self._next_switch, self.next_kill, TURNS + 1)
 
     def look_out(self) -> None:
@@ -196,7 +196,7 @@ class Scheduler:
                 return task
         return ready[-1]
 
-    def _hand_over(self, task: Task, to: Task | None) -> None:
+    def _prepare_to_leave(self, task: Task, to: Task | None) -> None:
         """``task`` stops here until it has a turn again."""
         self.current = to
         (self._main if to is None else to.flow).switch()

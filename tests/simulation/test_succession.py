@@ -9,11 +9,11 @@ from types import ModuleType
 
 import pytest
 
-from paceline.protocol.hosts import succession
-from paceline.protocol.hosts.succession import LOST_TICKS, WAIT_TICKS, Succession
+from paceline.protocol.hosts import leader_election
+from paceline.protocol.hosts.leader_election import LOST_TICKS, WAIT_TICKS, LeaderElection
 from tests.simulation.machines import CALM_TICKS, Machines, random_schedule
 
-Kind = type[Succession]
+Kind = type[LeaderElection]
 
 
 def at_every_beat(kind: Kind, fault: Callable[[Machines], None], fewest: int | None = 1) -> Iterator[Machines]:
@@ -33,7 +33,7 @@ def at_every_beat(kind: Kind, fault: Callable[[Machines], None], fewest: int | N
 
 def the_standby_continues_without_the_first(kind: Kind) -> None:
     for world in at_every_beat(kind, lambda world: world.lose(0)):
-        assert (world.leaders, world.takeovers, world.hands[1].present) == ([1], 1, [1, 2])
+        assert (world.leaders, world.takeovers, world.agents[1].present) == ([1], 1, [1, 2])
         world.lose(1)
         world.run(2 * LOST_TICKS)
         assert world.leaders == [2]
@@ -41,7 +41,7 @@ def the_standby_continues_without_the_first(kind: Kind) -> None:
 
 def one_cut_cable_changes_no_coordinator(kind: Kind) -> None:
     for world in at_every_beat(kind, lambda world: world.cut(0, 1)):
-        assert (world.leaders, world.takeovers, world.hands[0].standby) == ([0], 0, 2)
+        assert (world.leaders, world.takeovers, world.agents[0].standby) == ([0], 0, 2)
         world.lose(0)
         world.run(2 * LOST_TICKS)
         assert (world.leaders, world.takeovers) == ([2], 1)  # it has the newer copy
@@ -85,22 +85,22 @@ def a_machine_that_comes_back_joins(kind: Kind) -> None:
         assert (world.leaders, world.takeovers) == ([1], 1)
 
 
-def a_killed_coordinator_ends_all_hands(kind: Kind) -> None:
+def a_killed_coordinator_ends_all_agents(kind: Kind) -> None:
     def kill(world: Machines) -> None:
         world.cut(0, 1)  # the standby learns it from the third machine
-        world.hands[0].coordinator_ended()
+        world.agents[0].coordinator_ended()
 
     for world in at_every_beat(kind, kill):
-        assert (world.hands, world.takeovers) == ({}, 0)
+        assert (world.agents, world.takeovers) == ({}, 0)
 
 
 def nobody_continues_a_run_that_the_user_stops(kind: Kind) -> None:
     def stop(world: Machines) -> None:
         world.lose(0)
-        world.hands[2].stops = True
+        world.agents[2].stops = True
 
     for world in at_every_beat(kind, stop):
-        assert (world.hands, world.takeovers) == ({}, 0)
+        assert (world.agents, world.takeovers) == ({}, 0)
 
 
 def a_part_with_too_few_workers_waits(kind: Kind) -> None:
@@ -109,20 +109,20 @@ def a_part_with_too_few_workers_waits(kind: Kind) -> None:
         world.settle()
 
 
-def without_a_standby_hands_end(kind: Kind) -> None:
+def without_a_standby_agents_end(kind: Kind) -> None:
     for world in at_every_beat(kind, lambda world: world.lose(0), fewest=None):
         world.run(LOST_TICKS)
-        assert (world.hands, world.takeovers) == ({}, 0)
+        assert (world.agents, world.takeovers) == ({}, 0)
 
 
-def a_hand_without_a_copy_ends_at_last(kind: Kind) -> None:
+def a_agent_without_a_copy_ends_at_last(kind: Kind) -> None:
     world = Machines(3, 0, kind)
     world.run(15)
     world.cut(2)
     world.run(WAIT_TICKS)
-    assert 2 in world.hands
+    assert 2 in world.agents
     world.run(2 * LOST_TICKS)
-    assert (list(world.hands), world.takeovers) == ([0, 1], 0)
+    assert (list(world.agents), world.takeovers) == ([0, 1], 0)
 
 
 def random_faults_keep_the_laws(kind: Kind) -> None:
@@ -132,10 +132,10 @@ def random_faults_keep_the_laws(kind: Kind) -> None:
 
 CLAIMS = [
     one_of_two_equal_parts_continues,
-    a_killed_coordinator_ends_all_hands,
+    a_killed_coordinator_ends_all_agents,
     nobody_continues_a_run_that_the_user_stops,
-    a_hand_without_a_copy_ends_at_last,
-    without_a_standby_hands_end,
+    a_agent_without_a_copy_ends_at_last,
+    without_a_standby_agents_end,
     the_standby_continues_without_the_first,
     one_cut_cable_changes_no_coordinator,
     only_the_newest_copy_is_continued,
@@ -144,37 +144,37 @@ CLAIMS = [
     the_part_with_more_samples_continues,
     random_faults_keep_the_laws,
 ]
-# What is wrong -> text of succession.py, its replacement, and the claim that fails.
+# What is wrong -> text of leader_election.py, its replacement, and the claim that fails.
 MUTANTS = {
     "follows a lower term": ("beat.term >= self.term and ", "", the_part_with_more_samples_continues),
     "obeys any coordinator": ("term.coordinator == self.term.coordinator and ", "", a_machine_that_comes_back_joins),
     "leaves a leader that it hears": ("not self.hears and beat.samples", "beat.samples", random_faults_keep_the_laws),
     "asks nobody": ("if beat.hears and (", "if False and (", one_cut_cable_changes_no_coordinator),
     "ignores newer copies": ("not beat.hears and (", "False and (", only_the_newest_copy_is_continued),
-    "needs no copy": ("own != NO_COPY and ", "", a_hand_without_a_copy_ends_at_last),
+    "needs no copy": ("own != NO_COPY and ", "", a_agent_without_a_copy_ends_at_last),
     "the newer term wins": ("return beat.samples, -", "return 0, ", the_part_with_more_samples_continues),
     "the winner keeps its term": ("elif not beat.hears and", "elif False and", the_part_with_more_samples_continues),
     "compares moving numbers": ("and not any(beat.leads", "and not any(False", one_of_two_equal_parts_continues),
-    "continues a killed run": ("|= self._is_ours(beat) or may_change", "|= 0", a_killed_coordinator_ends_all_hands),
+    "continues a killed run": ("|= self._is_ours(beat) or may_change", "|= 0", a_killed_coordinator_ends_all_agents),
     "keeps a stop to itself": ("self.stops |= beat.stops", "pass", nobody_continues_a_run_that_the_user_stops),
-    "waits for ever": (" or self._waited > wait_ticks", "", without_a_standby_hands_end),
+    "waits for ever": (" or self._waited > wait_ticks", "", without_a_standby_agents_end),
 }  # fmt: skip
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("claim", CLAIMS)
 def test_claim(claim: Callable[[Kind], None]) -> None:
-    claim(Succession)
+    claim(LeaderElection)
 
 
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_mutant_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     right, wrong, claim = MUTANTS[name]
-    source = inspect.getsource(succession)
+    source = inspect.getsource(leader_election)
     assert source.count(right) == 1
     module = ModuleType("mutant")
     monkeypatch.setitem(sys.modules, "mutant", module)
     exec(source.replace(right, wrong), vars(module))
-    module.Beat = succession.Beat  # type: ignore[attr-defined]
+    module.Beat = leader_election.ElectionHeartbeat  # type: ignore[attr-defined]
     with pytest.raises(AssertionError):
         claim(module.Succession)

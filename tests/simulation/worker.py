@@ -1,4 +1,4 @@
-"""A worker's and a server's process: paceline's own code from ``Worker`` and ``Exchange`` down, without tensors.
+"""A worker's and a server's process: paceline's own code from ``Worker`` and ``DistOptimizer`` down, without tensors.
 
 Replaced are only the ends of it: a gradient is the batches it was computed on, a share's step is recorded, and the
 script is played from a plan. ``in_place`` puts these in
@@ -20,41 +20,41 @@ from unittest.mock import patch
 import msgspec
 
 from paceline.config import Job
-from paceline.data import ledger
-from paceline.data.dealing import streamed
-from paceline.data.loader_pass import LeaseCalls, WorkerLoader
-from paceline.data.part import Part
-from paceline.engine.checkpoint import saving
-from paceline.engine.epochs import catching_up, handover
-from paceline.engine.epochs.position import trained_before
-from paceline.engine.exchange import exchange as exchange_module
-from paceline.engine.exchange import group_exchange, server
-from paceline.engine.exchange.exchange import Exchange
-from paceline.engine.exchange.group_exchange import GroupExchange
-from paceline.engine.exchange.shards import Shards
-from paceline.engine.exchange.stepper import Applier, Stepper
-from paceline.engine.process.context import Context
-from paceline.engine.steps.ending import Leave
-from paceline.engine.worker import local_seat
-from paceline.engine.worker.local_seat import LocalSeat
-from paceline.engine.worker.worker import Worker
-from paceline.memory import board as board_module
-from paceline.memory.board import COLLECTIVES
+from paceline.core.checkpoint import worker_checkpointer
+from paceline.core.data import lease_table
+from paceline.core.data.batch_sharder import streamed
+from paceline.core.data.data_shard import DataShard
+from paceline.core.data.loader_iterator import LeaseCalls, WorkerLoader
+from paceline.core.epochs import fast_forward, state_transfer
+from paceline.core.epochs.data_position import trained_before
+from paceline.core.exchange import dist_optimizer as exchange_module
+from paceline.core.exchange import parameter_server, process_group_optimizer
+from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.exchange.process_group_optimizer import ProcessGroupOptimizer
+from paceline.core.exchange.shard_updater import LogApplier, ShardUpdater
+from paceline.core.exchange.shards import Shards
+from paceline.core.memory import run_state as run_state_module
+from paceline.core.memory.run_state import COLLECTIVES
+from paceline.core.params.undo import Undo
+from paceline.core.process.context import Context
+from paceline.core.steps.termination import Leave
+from paceline.core.worker import local_runtime
+from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.core.worker.worker import Worker
 from paceline.paces import Local
-from paceline.params.undo import Undo
 from paceline.protocol import messages
-from paceline.protocol.deals import Deal
-from paceline.protocol.log import Entry
+from paceline.protocol.sharding import ShardAssignment
+from paceline.protocol.update_log import Entry
 from tests.simulation.claims import Batch, Claims
 from tests.simulation.groups import SimulatedDevice, SimulatedGroups
 from tests.simulation.memory import (
     LOADERS,
     Futexes,
     Host,
-    SimulatedBoard,
     SimulatedLeases,
     SimulatedLock,
     SimulatedMemory,
+    SimulatedRunState,
 )
 from tests.simulation.plans import Plan, Script
 
@@ -75,84 +75,86 @@ class Life:
 
     def run(self) -> None:
         host, plan, rank = self._host, self._plan, self._rank
-        board = SimulatedBoard(host)
-        lock: Any = SimulatedLock(host.scheduler, board.journal)
+        run_state = SimulatedRunState(host)
+        lock: Any = SimulatedLock(host.scheduler, run_state.journal)
         channel: Any = SimpleNamespace(send=self._send, receive=self._receive)
         job = job_of(plan)
         resume = None if host.resumed is None else Path()
         trained = () if host.resumed is None else trained_before(host.resumed, job)
-        context = Context(job, "worker", rank, Path(), channel, board, lock, resume, trained)
-        seat = LocalSeat(context)
-        worker = Worker(seat)
+        context = Context(job, "worker", rank, Path(), channel, run_state, lock, resume, trained)
+        runtime = LocalRuntime(context)
+        worker = Worker(runtime)
         # Simulated scripts have no counters to restore after a death.
-        record: Any = seat.own_record
+        record: Any = runtime.own_record
         record.write_record = lambda *_: None
         record.restore = lambda load: load and load()
         model: Any = SimpleNamespace(training=True)
-        worker.knows([model])
-        exchange = (SimulatedGroupExchange if plan.grouped else SimulatedExchange)(context, host)
-        self._open(seat, exchange, board)
-        seat.passes.sizes = [0] * LOADERS
-        for loader in range(LOADERS):  # as ``LocalSeat.add_loader``
-            seat.part = seat.part.cut_by(loader, 0)
+        worker.register_models([model])
+        dist_optimizer = (SimulatedGroupExchange if plan.grouped else SimulatedExchange)(context, host)
+        self._open(runtime, dist_optimizer, run_state)
+        runtime.passes.sizes = [0] * LOADERS
+        for loader in range(LOADERS):  # as ``LocalRuntime.add_loader``
+            runtime.data_shard = runtime.data_shard.cut_by(loader, 0)
         # None of these scripts loads a checkpoint of its own.
         worker._first_gradients = SimpleNamespace(look=lambda _: None)
-        seat.passes._past = SimpleNamespace(record_epoch=lambda *_: None, write_sums=lambda: None, find=lambda _: None)
+        runtime.passes._past = SimpleNamespace(
+            record_epoch=lambda *_: None, write_sums=lambda: None, find=lambda _: None
+        )
         if plan.leased:
             for loader in range(LOADERS):
-                self._ask(seat, board)
-                tell = partial(seat.passes.tell_returned, loader)
-                seat.leases[loader] = SimulatedLeases(host, loader, board.journal, lock, rank, tell)
-                resumed = seat._checkpoint() if seat.leases[loader].is_new else None
-                if resumed is not None:  # as ``LocalSeat._share_leases``
-                    seat.leases[loader].refill(*resumed.state["loaders"][loader]["ledger"])
+                self._ask(runtime, run_state)
+                tell = partial(runtime.passes.tell_returned, loader)
+                runtime.leases[loader] = SimulatedLeases(host, loader, run_state.journal, lock, rank, tell)
+                resumed = runtime._checkpoint() if runtime.leases[loader].is_new else None
+                if resumed is not None:  # as ``LocalRuntime._share_leases``
+                    runtime.leases[loader].refill(*resumed.state["loaders"][loader]["ledger"])
         loaders = [Loader(index, worker, plan, rank, self._claims) for index in range(LOADERS)]
         try:
-            Played(self._plan, self._claims, rank, worker, exchange, loaders, model).play(plan.script(rank))
+            Played(self._plan, self._claims, rank, worker, dist_optimizer, loaders, model).play(plan.script(rank))
         except Leave:
             self._claims.leave(rank)
             self._claims.met["left when asked to"] += 1
         worker.finish()
 
-    def _open(self, seat: LocalSeat, exchange: SimulatedExchange, board: SimulatedBoard) -> None:
-        """As ``LocalSeat.add_exchange`` and ``Collectives.open``."""
-        collectives = seat.collectives
-        self._ask(seat, board)
+    def _open(self, runtime: LocalRuntime, dist_optimizer: SimulatedExchange, run_state: SimulatedRunState) -> None:
+        """As ``LocalRuntime.register_optimizer`` and ``Collectives.open``."""
+        collectives = runtime.collectives
+        self._ask(runtime, run_state)
         self._claims.starts(self._rank)
 
         def close(entry: Entry) -> None:
             self._claims.closes(entry)
-            seat._count_entry(exchange, 0, entry)
+            runtime._count_entry(dist_optimizer, 0, entry)
 
-        exchange.attach(exchange.memory, 1, close)
-        if exchange.in_rounds is not None:
-            exchange.pushing.is_mirrored = self._rank in self._plan.mirrored
-        seat.exchanges.append(exchange)
+        dist_optimizer.attach(dist_optimizer.memory, 1, close)
+        if dist_optimizer.step_synchronizer is not None:
+            dist_optimizer.pushing.is_mirrored = self._rank in self._plan.mirrored
+        runtime.dist_optimizers.append(dist_optimizer)
         if not collectives._is_filled():
-            if isinstance(exchange, GroupExchange):
-                exchange.rounds.published()
-            resumed = seat._checkpoint()
+            if isinstance(dist_optimizer, ProcessGroupOptimizer):
+                dist_optimizer.rounds.published()
+            resumed = runtime._checkpoint()
             if resumed is not None:
-                exchange.go_on_from(resumed.state["exchanges"][0])
+                dist_optimizer.load_counters(resumed.state["exchanges"][0])
             collectives._publish()
-        exchange.adopt(-1)
-        seat.progress.weights.add_exchange()
+        dist_optimizer.pull_initial_parameters(-1)
+        runtime.progress.weights.register_optimizer()
 
-    def _ask(self, seat: LocalSeat, board: SimulatedBoard) -> None:
+    def _ask(self, runtime: LocalRuntime, run_state: SimulatedRunState) -> None:
         """As ``Collectives.ask``."""
-        collectives, rank = seat.collectives, self._rank
+        collectives, rank = runtime.collectives, self._rank
         collectives.number += 1
-        passes = board.passes(COLLECTIVES)
+        passes = run_state.passes(COLLECTIVES)
         passes[rank] = max(passes[rank], collectives.number)
         self._send(messages.Wrap(collectives.number, "simulated", b"", 1, ""))
         if collectives.takes_part:
-            with seat.context.lock:
-                board.roll.park(rank, COLLECTIVES + 1)
+            with runtime.context.lock:
+                run_state.roll.enter_barrier(rank, COLLECTIVES + 1)
         while collectives.number not in self.given:
             self._host.scheduler.sleep(f"worker {rank}'s channel")
         if collectives.takes_part:
-            with seat.context.lock:
-                board.roll.unpark(rank)
+            with runtime.context.lock:
+                run_state.roll.unpark(rank)
 
     def _receive(self) -> tuple[messages.Kept, tuple[int, ...]]:
         while not self.kept:
@@ -177,13 +179,13 @@ class Played:
         claims: Claims,
         rank: int,
         worker: Worker,
-        exchange: SimulatedExchange,
+        dist_optimizer: SimulatedExchange,
         loaders: Sequence[Loader],
         model: Any,
     ) -> None:
         self._plan, self._claims, self._rank = plan, claims, rank
-        self._worker, self._exchange, self._loaders, self._model = worker, exchange, loaders, model
-        self._parameter = exchange.parameter
+        self._worker, self._dist_optimizer, self._loaders, self._model = worker, dist_optimizer, loaders, model
+        self._parameter = dist_optimizer.parameter
         self._steps = 0
 
     def play(self, script: Script) -> None:
@@ -210,7 +212,7 @@ class Played:
                     last = loader.length() <= seen
                 # Nothing is trained on by who catches up, nor behind the end of training: by one that was added when
                 # all others had left.
-                if not (self._worker.seat.catching_up.is_muted or self._worker.seat.over):
+                if not (self._worker.runtime.catching_up.is_muted or self._worker.runtime.finished):
                     self._claims.read(self._rank, batch)
                     self._claims.compute(self._rank)
                 self._parameter.backward(batch)
@@ -225,24 +227,26 @@ class Played:
                     return True
         finally:
             batches.close()
-        assert last or self._worker.seat.over, f"worker {self._rank} was told that a batch is not the last of its pass"
+        assert last or self._worker.runtime.finished, (
+            f"worker {self._rank} was told that a batch is not the last of its pass"
+        )
         return False
 
     def _load(self) -> None:
         """A checkpoint of the script's own."""
         self._worker.loaded([self._parameter])
-        self._exchange.loads.share_parameters()
-        self._claims.has_loaded(self._rank, self._exchange.loads.count)
-        self._worker.seat.loaded_state(0)
-        self._claims.has_loaded(self._rank, self._exchange.loads.count)
+        self._dist_optimizer.loads.share_parameters()
+        self._claims.has_loaded(self._rank, self._dist_optimizer.loads.count)
+        self._worker.runtime.loaded_state(0)
+        self._claims.has_loaded(self._rank, self._dist_optimizer.loads.count)
 
     def _step(self) -> None:
         for _ in range(self._plan.clips):
-            self._claims.norm(self._rank, self._worker.norm(self._exchange, b"\1", 1.0))
-        before = dict(self._exchange.memory.slots[self._rank].copy)
-        self._worker.exchange(0)
-        if self._worker.seat.progress.batch_dropped and not self._worker.seat.catching_up.is_muted:
-            after = self._exchange.memory.slots[self._rank].copy
+            self._claims.norm(self._rank, self._worker.norm(self._dist_optimizer, b"\1", 1.0))
+        before = dict(self._dist_optimizer.memory.slots[self._rank].copy)
+        self._worker.dist_optimizer(0)
+        if self._worker.runtime.progress.batch_dropped and not self._worker.runtime.catching_up.is_muted:
+            after = self._dist_optimizer.memory.slots[self._rank].copy
             assert after != before, f"a push of worker {self._rank} is dropped though it is not late"
         self._claims.step(self._rank)
         self._parameter.clear()
@@ -259,7 +263,7 @@ class Played:
 
 
 class Loader(WorkerLoader):
-    """A wrapped loader, as ``data/loader.py`` makes one of a DataLoader with processes that draw ahead."""
+    """A wrapped loader, as ``core/data/loader.py`` makes one of a DataLoader with processes that draw ahead."""
 
     def __init__(self, index: int, worker: Worker, plan: Plan, rank: int, claims: Claims) -> None:
         super().__init__(index, worker.loops)
@@ -282,36 +286,39 @@ class Loader(WorkerLoader):
     def batches(self, leases: LeaseCalls | None, skip: int = 0, /) -> Iterator[tuple[Batch, int]]:
         self._passes.fetching()
         if leases is None:
-            number, deal, mine = self._dealt()
-            is_trained = self._index == TRAIN and deal.rank >= 0 and not self._worker.seat.passes.over
-            if is_trained and not self._worker.seat.catching_up.is_muted:
-                self._claims.deals(self._rank, number, deal)
+            number, sharding, mine = self._dealt()
+            is_trained = self._index == TRAIN and sharding.rank >= 0 and not self._worker.runtime.passes.over
+            if is_trained and not self._worker.runtime.catching_up.is_muted:
+                self._claims.shardings(self._rank, number, sharding)
             yield from ((batch, 1) for batch in mine[skip:])
             return
         number, _, named = self._named()
         if self._plan.streamed:
-            yield from streamed(named, Part(0, 1, "round_robin", 0), number, None, lambda _: 1, leases)
+            yield from streamed(named, DataShard(0, 1, "round_robin", 0), number, None, lambda _: 1, leases)
         else:
             yield from self._drawn_ahead(named, leases)
 
     def _named(self) -> tuple[int, int, list[Batch]]:
         """The pass in progress, the one that is planned for it, and its batches."""
-        plan, train, number = self._plan, self._index == TRAIN, self._worker.seat.passes.epoch(self._index)
+        plan, train, number = self._plan, self._index == TRAIN, self._worker.runtime.passes.epoch(self._index)
         # A script that passes oftener than planned, as a newcomer's may, finds the last pass again.
         planned = min(number, len(plan.batches) - 1)
         total = plan.batches[planned] if train else plan.to_evaluate
         return number, planned, [(number if train else -1, ordinal) for ordinal in range(total)]
 
-    def _dealt(self) -> tuple[int, Deal, list[Batch]]:
+    def _dealt(self) -> tuple[int, ShardAssignment, list[Batch]]:
         """The pass in progress, its deal, and what of it is this worker's part."""
         number, planned, named = self._named()
-        deal = self._worker.seat.passes.deal(self._index)
-        assert deal is not None
+        sharding = self._worker.runtime.passes.deal(self._index)
+        assert sharding is not None
         owned = dict(
             zip(named, self._plan.reducers[planned] if self._index == TRAIN else range(len(named)), strict=True)
         )
-        before = [trained.done for trained in self._worker.seat.part.for_deal(deal).trained_in(self._index, number)]
-        return number, deal, _part(owned, deal, before)
+        before = [
+            trained.done
+            for trained in self._worker.runtime.data_shard.for_sharding(sharding).trained_in(self._index, number)
+        ]
+        return number, sharding, _part(owned, sharding, before)
 
     def _drawn_ahead(self, named: list[Batch], leases: LeaseCalls) -> Iterator[tuple[Batch, int]]:
         drawn: deque[int] = deque()
@@ -330,14 +337,14 @@ class Loader(WorkerLoader):
                 yield named[ordinal], 1
 
 
-def _part(owned: dict[Batch, int], deal: Deal, before: Sequence[Sequence[int]]) -> list[Batch]:
-    """As ``data/epoch_plan.py``: of what the deals before this one have left. ``owned``: whose batch is which."""
+def _part(owned: dict[Batch, int], sharding: ShardAssignment, before: Sequence[Sequence[int]]) -> list[Batch]:
+    """As ``core/data/epoch_plan.py``: of what the deals before this one have left. ``owned``: whose batch is which."""
     left = list(owned)
     for done in before:
         parts = [[batch for batch in left if owned[batch] % len(done) == which] for which in range(len(done))]
         trained = {batch for part, count in zip(parts, done, strict=True) for batch in part[:count]}
         left = [batch for batch in left if batch not in trained]
-    return [batch for batch in left if owned[batch] % deal.workers == deal.rank]
+    return [batch for batch in left if owned[batch] % sharding.workers == sharding.rank]
 
 
 class Parameter:
@@ -363,7 +370,7 @@ class Parameter:
         return self._gradient.batches if self.grad is not None else ()
 
 
-class SimulatedExchange(Exchange):
+class SimulatedExchange(DistOptimizer):
     def __init__(self, context: Context, host: Host) -> None:
         self.parameter = Parameter()
         self.parameters: Any = [self.parameter]
@@ -375,7 +382,7 @@ class SimulatedExchange(Exchange):
         self.stepped_by: Any = SimpleNamespace() if isinstance(self._pace, Local) else self.optimizer
         self.memory: Any = SimulatedMemory(host)
         self.spec: Any = spec_of(host)
-        self.spec.groups = "simulated" if isinstance(self, GroupExchange) else ""
+        self.spec.groups = "simulated" if isinstance(self, ProcessGroupOptimizer) else ""
         self.inner = None
         self.was_finite = True
         self._stepped_to, self._pulled, self._has_warned = 0, None, False
@@ -388,7 +395,7 @@ class SimulatedExchange(Exchange):
 
     def refresh(self, others: Any = ()) -> None:
         self.replica.wait_for_device()
-        self.meeting.refresh()
+        self.synchronizer.refresh()
         self._pull()
 
     @property
@@ -407,12 +414,12 @@ class SimulatedExchange(Exchange):
             self.inner.own_step = self.replica.own_step  # type: ignore[attr-defined]
 
 
-class SimulatedGroupExchange(GroupExchange, SimulatedExchange):
+class SimulatedGroupExchange(ProcessGroupOptimizer, SimulatedExchange):
     """The real one; its parameters are what they were stepped with."""
 
 
 class SimulatedReplica:
-    """A worker's end of the exchange, as engine/exchange/replica.py: what it brings is batches."""
+    """A worker's end of the exchange, as core/exchange/replica.py: what it brings is batches."""
 
     has_aliases = True
     mapped = None
@@ -513,7 +520,7 @@ class SimulatedShards(Shards):
 
 
 class SimulatedShard:
-    """A share of the parameters, as params/shard.py: two chunks. It holds on to the state that it has found."""
+    """A share of the parameters, as core/params/shard.py: two chunks. It holds on to the state that it has found."""
 
     def __init__(self, claims: Claims, memory: Any, part: int, parts: int) -> None:
         self._claims, self._memory, self._part, self._parts = claims, memory, part, parts
@@ -559,12 +566,12 @@ class SimulatedShard:
 
 
 class Resumed:
-    """A checkpoint, as engine/checkpoint/snapshot.py: of what is the scripts' own nothing is in it."""
+    """A checkpoint, as core/checkpoint/snapshot.py: of what is the scripts' own nothing is in it."""
 
     def __init__(self, state: dict[str, Any]) -> None:
         self.state = state
 
-    def own(self, rank: int, exchanges: Any) -> None:
+    def own(self, rank: int, dist_optimizers: Any) -> None:
         return None
 
 
@@ -572,7 +579,7 @@ class Snapshots:
     """What newcomers are told, and what is in a checkpoint, has no tensors here."""
 
     @staticmethod
-    def shared_groups(exchanges: Any, models: Any) -> dict[str, Any]:
+    def shared_groups(dist_optimizers: Any, models: Any) -> dict[str, Any]:
         return {}
 
     @staticmethod
@@ -589,7 +596,7 @@ class Snapshots:
         return {"kept": {}}, msgspec.json.decode(layout)
 
 
-class RecordingStepper(Stepper):
+class RecordingStepper(ShardUpdater):
     """The real one; who steps a round tells with whom it thinks that it was closed."""
 
     def __init__(self, claims: Claims, shards: Shards, memory: Any, **how: Any) -> None:
@@ -601,7 +608,7 @@ class RecordingStepper(Stepper):
         super().update_share(number, contributors, share, shares)
 
 
-class RecordingApplier(Applier):
+class RecordingApplier(LogApplier):
     """The real one, which tells what it is about to do."""
 
     def __init__(self, claims: Claims, spec: Any, shards: Shards, memory: Any) -> None:
@@ -633,41 +640,41 @@ def spec_of(host: Host) -> Any:
 
 
 def serve(host: Host, claims: Claims, rank: int, channel: int) -> None:
-    """engine/exchange/server.py's ``serve`` with one exchange, which is there from the beginning."""
-    board, memory, spec = SimulatedBoard(host), SimulatedMemory(host), spec_of(host)
+    """core/exchange/parameter_server.py's ``serve`` with one exchange, which is there from the beginning."""
+    run_state, memory, spec = SimulatedRunState(host), SimulatedMemory(host), spec_of(host)
     shards = SimulatedShards(claims, spec, memory, type(None), {})
     stepper, applier = RecordingStepper(claims, shards, memory), RecordingApplier(claims, spec, shards, memory)
-    one: Any = server.Served(spec, memory, 1, stepper, applier)  # type: ignore[arg-type]
-    board.ring(board.workers + rank)
+    one: Any = parameter_server.ServerShard(spec, memory, 1, stepper, applier)  # type: ignore[arg-type]
+    run_state.notify(run_state.workers + rank)
     while True:
-        answer: Any = board.wait(lambda: server.next_turn(board, [one], rank, channel))
+        answer: Any = run_state.wait(lambda: parameter_server.next_turn(run_state, [one], rank, channel))
         if answer in ("message", "leave"):
             claims.met["a server has left"] += answer == "leave"
             return
         _, number, what = answer
         if isinstance(what, tuple):
-            one.serve_round(board, number, what, rank)
+            one.serve_round(run_state, number, what, rank)
         else:
             applier.apply(number, what)
-            board.ring(board.workers + rank)
+            run_state.notify(run_state.workers + rank)
 
 
 @contextmanager
 def in_place(host: Host, claims: Claims, ring: int) -> Iterator[None]:
     """The kernel and the tensors are the simulation's, until the block is left; rings of leases are so long."""
     with (
-        patch.object(board_module, "futex", Futexes(host)),
-        patch.object(handover, "snapshot", Snapshots),
-        patch.object(saving, "snapshot", Snapshots),
-        patch.object(catching_up, "Resumed", lambda *_: Resumed(host.resumed)),
-        patch.object(local_seat, "Resumed", lambda *_: Resumed(host.resumed)),
-        patch.object(ledger, "RING", ring),
-        patch.object(ledger, "_WORKER", ledger._WORKER - ledger.RING + ring),
-        patch.object(group_exchange, "DeviceGradients", partial(SimulatedDevice, claims)),
-        patch.object(group_exchange, "ProcessGroups", partial(SimulatedGroups, host)),
+        patch.object(run_state_module, "futex", Futexes(host)),
+        patch.object(state_transfer, "snapshot", Snapshots),
+        patch.object(worker_checkpointer, "snapshot", Snapshots),
+        patch.object(fast_forward, "ResumeState", lambda *_: Resumed(host.resumed)),
+        patch.object(local_runtime, "ResumeState", lambda *_: Resumed(host.resumed)),
+        patch.object(lease_table, "RING", ring),
+        patch.object(lease_table, "_WORKER", lease_table._WORKER - lease_table.RING + ring),
+        patch.object(process_group_optimizer, "DeviceGradients", partial(SimulatedDevice, claims)),
+        patch.object(process_group_optimizer, "ProcessGroups", partial(SimulatedGroups, host)),
         patch.object(exchange_module, "Replica", partial(SimulatedReplica, claims)),
         patch.object(exchange_module, "Shards", partial(SimulatedShards, claims)),
-        patch.object(exchange_module, "Applier", partial(RecordingApplier, claims)),
-        patch.object(exchange_module, "Stepper", partial(RecordingStepper, claims)),
+        patch.object(exchange_module, "LogApplier", partial(RecordingApplier, claims)),
+        patch.object(exchange_module, "ShardUpdater", partial(RecordingStepper, claims)),
     ):
         yield

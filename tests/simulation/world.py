@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 
-from paceline.data.ledger import RING
-from paceline.engine.launcher import resume_from
+from paceline.core.data.lease_table import RING
+from paceline.core.launcher import resume_from
+from paceline.core.memory.channel import Channel
 from paceline.errors import HostError
-from paceline.memory.channel import Channel
 from paceline.paces import Quorum
 from paceline.protocol import messages
 from paceline.protocol.coordinator import Coordinator
@@ -26,15 +26,15 @@ from paceline.protocol.effects import (
     CoordinatorEvent,
     GiveMemory,
     GiveUp,
-    MessageCame,
+    MessageReceived,
     Replace,
     SetServers,
     StopServers,
 )
-from paceline.protocol.rounds import LEFT
+from paceline.protocol.sync_steps import LEFT
 from tests.simulation import known, plans
 from tests.simulation.claims import Batch, Claims
-from tests.simulation.memory import Host, SimulatedBoard, SimulatedLock
+from tests.simulation.memory import Host, SimulatedLock, SimulatedRunState
 from tests.simulation.scheduler import Scheduler, Task
 from tests.simulation.worker import Life, in_place, job_of, serve
 
@@ -143,7 +143,7 @@ class World:
 
     def _start_server(self, rank: int, channel: Channel) -> None:
         def live() -> None:
-            self._tell(MessageCame("server", rank, messages.Joined(0)))
+            self._tell(MessageReceived("server", rank, messages.Joined(0)))
             serve(self.host, self.claims, rank, channel.fileno())
             self._tell(messages.Exited("server", rank, 0, 0))
 
@@ -151,7 +151,11 @@ class World:
 
     def _start_worker(self, rank: int) -> None:
         life = Life(
-            self.host, self.plan, self.claims, rank, lambda message: self._tell(MessageCame("worker", rank, message))
+            self.host,
+            self.plan,
+            self.claims,
+            rank,
+            lambda message: self._tell(MessageReceived("worker", rank, message)),
         )
 
         def live() -> None:
@@ -171,17 +175,17 @@ class World:
         self._inbox.append(event)
         self.scheduler.wake(_INBOX)
 
-    # --- the launcher, as engine/launcher/launcher.py: the real coordinator decides ---
+    # --- the launcher, as core/launcher/launcher.py: the real coordinator decides ---
 
     def _launch(self, to_servers: Channel, its: Channel) -> None:
-        board = SimulatedBoard(self.host)
+        run_state = SimulatedRunState(self.host)
         if self._before is not None:
-            resume_from.fill_board(self.host.resumed, board, job_of(self.plan))
+            resume_from.fill_run_state(self.host.resumed, run_state, job_of(self.plan))
             self._start(its)
-        board.journal.map(1, self.host.exchange.words)
+        run_state.journal.map(1, self.host.dist_optimizer.words)
         for loader, segment in enumerate(self.host.ledgers):
-            board.journal.map(100 + loader, segment.words)
-        lock = SimulatedLock(self.scheduler, board.journal)
+            run_state.journal.map(100 + loader, segment.words)
+        lock = SimulatedLock(self.scheduler, run_state.journal)
         coordinator = Coordinator(self.plan.workers, self.plan.servers, restarts=0, min_workers=1)
         coordinator._servers._restarts = _RESTARTS
         over, given = False, 0
@@ -190,11 +194,11 @@ class World:
                 self.scheduler.sleep(_INBOX)
             self.scheduler.turn()
             event = self._inbox.pop(0)
-            if isinstance(event, MessageCame) and isinstance(event.message, messages.Kept):
+            if isinstance(event, MessageReceived) and isinstance(event.message, messages.Kept):
                 self._lives[event.message.rank].kept.append(event.message)
                 self.scheduler.wake(f"worker {event.message.rank}'s channel")
                 continue
-            if isinstance(event, MessageCame) and isinstance(event.message, messages.CheckpointPart):
+            if isinstance(event, MessageReceived) and isinstance(event.message, messages.CheckpointPart):
                 self._stop(event.message)
                 continue
             if isinstance(event, messages.Exited) and event.role == "worker" and event.status:
@@ -205,14 +209,14 @@ class World:
                 if coordinator.is_ending:
                     continue
                 if event.workers is not None:
-                    board.wanted = event.workers
+                    run_state.wanted = event.workers
             died = (
                 isinstance(event, messages.Exited) and event.role == "worker" and event.rank not in coordinator.coming
             )
-            left = died and board.gone[event.rank] == LEFT
+            left = died and run_state.gone[event.rank] == LEFT
             if left:
-                board.wake_all()
-            told = coordinator.handle(MessageCame("worker", event.rank, messages.Finished())) if left else []
+                run_state.wake_all()
+            told = coordinator.handle(MessageReceived("worker", event.rank, messages.Finished())) if left else []
             for effect in (*told, *coordinator.handle(event)):
                 match effect:
                     case Allocate(request=request, workers=workers):
@@ -222,34 +226,34 @@ class World:
                     case AddProcess(rank=rank, role="server") | Replace(rank=rank, role="server"):
                         self._opened += 1
                         self._start_server(rank, its)
-                    case SetServers(crew=crew, kept=kept):
+                    case SetServers(server_group=server_group, kept=kept):
                         self.claims.met["another crew"] += 1
-                        board.crew, board.kept_servers = crew, kept
-                        board.wake_all()
+                        run_state.server_group, run_state.kept_servers = server_group, kept
+                        run_state.wake_all()
                     case AddProcess(rank=rank):
                         self._opened += 1
                         self.claims.met["added"] += 1
-                        board.open_place(rank, given)
+                        run_state.mark_joining(rank, given)
                         self._start_worker(rank)
                     case AskToLeave(rank=rank):
-                        board.leaving[rank] = 1
+                        run_state.leaving[rank] = 1
                     case GiveMemory(rank=rank, number=number):
                         self._give(rank, number)
                     case Replace(rank=rank):
                         lock.try_to_mend()
-                        board.tell_death(rank, for_good=False)
+                        run_state.mark_dead(rank, for_good=False)
                         self._start_worker(rank)
                     case GiveUp(rank=rank):
                         self.claims.gives_up(rank)
                         lock.try_to_mend()
-                        board.tell_death(rank, for_good=True)
+                        run_state.mark_dead(rank, for_good=True)
                     case Abort(failure=failure):
                         raise AssertionError(failure.what)
                     case StopServers():
                         over = True
         self.host.over = True
         to_servers.send(messages.Stop("all workers have finished"))
-        board.wake_all()
+        run_state.wake_all()
 
     def _stop(self, part: messages.CheckpointPart) -> None:
         """There is a checkpoint; some time later the run is stopped."""
@@ -265,11 +269,11 @@ class World:
 
     def _gives_up(self, rank: int) -> bool:
         others = set(self._lives) - {rank} - self.claims.given_up
-        coming, leaving = self.host.board.raw("coming"), self.host.board.raw("leaving")
+        coming, leaving = self.host.run_state.raw("coming"), self.host.run_state.raw("leaving")
         others = {other for other in others if not (coming[other] or leaving[other])}
         if not known.LAST_IS_GIVEN_UP:
             others = {other for other in others if self._is_alive(other)}
-        if rank == 0 and not self.host.board.stored.get(5) and not known.FIRST_IS_GIVEN_UP_EARLY:
+        if rank == 0 and not self.host.run_state.stored.get(5) and not known.FIRST_IS_GIVEN_UP_EARLY:
             return False
         return bool(others) and self._random.random() < self.plan.gives_up
 
@@ -277,7 +281,7 @@ class World:
 
     def _plan_kill(self) -> None:
         every = self.plan.kill_every
-        if every is not None and self.claims.kills < self.plan.most_kills:
+        if every is not None and self.claims.kills < self.plan.max_kills:
             self.scheduler.next_kill = self.scheduler.turns + 1 + int(self._random.expovariate(1 / every))
             self.scheduler.look_out()
 
@@ -314,7 +318,7 @@ class World:
     def _aim(self) -> None:
         """A server that has just begun to step may be killed before it is done, or soon after."""
         ranks = [rank for rank, task in self._serving.items() if task is self.scheduler.current]
-        most = self.claims.kills < self.plan.most_kills
+        most = self.claims.kills < self.plan.max_kills
         if self.plan.kills_servers and ranks and most and self._random.random() < 0.2:
             (self._aimed,) = ranks
             self.scheduler.next_kill = self.scheduler.turns + self._random.randint(1, 15)
@@ -333,7 +337,7 @@ class World:
         self._tell(messages.Exited("server", rank, 0, -signal.SIGKILL))
 
     def _is_alive(self, rank: int) -> bool:
-        if self.host.board.raw("gone")[rank] == LEFT and not known.LEFT_ARE_KILLED:
+        if self.host.run_state.raw("gone")[rank] == LEFT and not known.LEFT_ARE_KILLED:
             return False
         return not (self._tasks[rank].killed or self._tasks[rank].ended)
 
@@ -341,7 +345,7 @@ class World:
     def _may_be_killed(self) -> bool:
         """Has somebody taken up what the run goes on from?"""
         ledgers = self.host.ledgers if self.plan.leased else ()
-        taken_up = self.host.board.stored.get(5) and all(ledger.stored for ledger in ledgers)
+        taken_up = self.host.run_state.stored.get(5) and all(lease_table.stored for lease_table in ledgers)
         return self._before is None or known.RESUMED_ARE_KILLED_AT_ONCE or bool(taken_up)
 
     def _look_again(self) -> bool:

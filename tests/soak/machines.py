@@ -53,7 +53,7 @@ def fault(machines: Machines, chance: random.Random) -> str:
 
 def main(minutes: str, pace: str = "sync", seed: str = "0") -> None:
     chance, began_s, faults = random.Random(seed), time.monotonic(), 0
-    with tempfile.TemporaryDirectory() as folder, some_machines(3, Path(folder)) as machines:
+    with tempfile.TemporaryDirectory() as directory, some_machines(3, Path(directory)) as machines:
         machines.reads_output = False
         machines.run("--pace", pace)
         while time.monotonic() < began_s + 60 * float(minutes):

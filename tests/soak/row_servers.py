@@ -81,11 +81,11 @@ def _one_run(runner: Runner, pace: str, epochs: int, random_: random.Random, kil
     return _fault_of(ended, epochs)
 
 
-def _kill_some(running: Running, folder: Path, random_: random.Random, killed: list[str]) -> None:
+def _kill_some(running: Running, directory: Path, random_: random.Random, killed: list[str]) -> None:
     """Most kills wait for another epoch, so that they come during training also on a slow machine."""
 
     def epochs() -> int:
-        return sum(path.read_text().count('"type":"epoch"') for path in folder.glob("runs/*/events.jsonl"))
+        return sum(path.read_text().count('"type":"epoch"') for path in directory.glob("runs/*/events.jsonl"))
 
     for _ in range(random_.randint(3, 6)):
         wanted, until_s = epochs() + (random_.random() < 0.7), time.monotonic() + _EPOCH_S

@@ -73,11 +73,11 @@ def compare_hashes(seeds: range) -> int:
     total, wrong, begun_s = Counter[str](), 0, time.monotonic()
     for seed in seeds:
         way = hashes.Disturbed.drawn(seed)
-        with tempfile.TemporaryDirectory() as folder:
+        with tempfile.TemporaryDirectory() as directory:
             if way.undisturbed not in right:
-                right[way.undisturbed], _ = hashes.train(Path(folder, "undisturbed"), way.undisturbed)
+                right[way.undisturbed], _ = hashes.train(Path(directory, "undisturbed"), way.undisturbed)
             try:
-                found, happened = hashes.train(Path(folder), way)
+                found, happened = hashes.train(Path(directory), way)
                 fault = "" if found == right[way.undisturbed] or happened["told"] else "another hash"
                 total += happened
             except AssertionError as error:
@@ -94,8 +94,8 @@ def compare_hashes(seeds: range) -> int:
 
 def one(way: str, seed: int) -> tuple[str, Counter[str]]:
     """What is wrong with a job, if anything; how many of its processes died, by role."""
-    with tempfile.TemporaryDirectory() as folder:
-        runner = Runner(Path(folder))
+    with tempfile.TemporaryDirectory() as directory:
+        runner = Runner(Path(directory))
         try:
             given = ["--workers", "3", "--checkpoint-every", "50", *way.split()]
             launchers = 0

@@ -55,7 +55,7 @@ def two_ranks() -> dict[str, str]:
     return {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
 
 
-def by_hand(runner: Runner, script: str, *arguments: str, **variables: str) -> list[Running]:
+def manually(runner: Runner, script: str, *arguments: str, **variables: str) -> list[Running]:
     """The same without an agent, which would end all processes of its host as soon as one of them has died."""
     variables = two_ranks() | variables
     return [runner.start(script, *arguments, RANK=str(rank), **variables) for rank in range(2)]
@@ -158,7 +158,7 @@ def test_a_worker_that_is_started_again_by_hand_takes_its_place(runner: Runner, 
     runner.write("counting.py", COUNTING)
     runner.write("count.py", COUNT)
     variables = two_ranks() | {"PACELINE_PACE": pace}
-    first, second = by_hand(runner, "count.py", "die", **variables)
+    first, second = manually(runner, "count.py", "die", **variables)
     assert second.end().code == -signal.SIGKILL
     again = runner.start("count.py", "die", RANK="1", **variables)
     ended = first.end()
@@ -173,7 +173,7 @@ def test_a_worker_that_does_nothing_loses_its_place(runner: Runner) -> None:
     runner.write("counting.py", COUNTING)
     runner.write("count.py", COUNT)
     variables = two_ranks() | {"PACELINE_HANG_TIMEOUT": "1"}
-    first, second = by_hand(runner, "count.py", "hang", **variables)
+    first, second = manually(runner, "count.py", "hang", **variables)
     assert second.end().code == -signal.SIGKILL  # it had the coordinator's memory in use
     again = runner.start("count.py", "hang", RANK="1", **variables)
     ended = first.end()
@@ -189,7 +189,7 @@ def test_who_has_coordinator_s_memory_in_use_dies_with_the_process_that_guards_i
     runner.write("counting.py", COUNTING)
     runner.write("count.py", COUNT)
     variables = two_ranks()
-    first, second = by_hand(runner, "count.py", "guard", **variables)
+    first, second = manually(runner, "count.py", "guard", **variables)
     assert second.end().code == -signal.SIGKILL
     again = runner.start("count.py", "guard", RANK="1", **variables)
     ended = first.end()
@@ -214,7 +214,7 @@ def test_the_others_go_on_where_that_many_are_enough(runner: Runner, pace: str) 
     runner.write("counting.py", COUNTING)
     runner.write("count.py", COUNT)
     variables = {"PACELINE_MIN_WORKERS": "1", "PACELINE_PACE": pace, "PACELINE_RETURN_TIMEOUT": "1"}
-    first, second = by_hand(runner, "count.py", "die", **variables)
+    first, second = manually(runner, "count.py", "die", **variables)
     assert second.end().code == -signal.SIGKILL
     ended = first.end()
     assert ended.code == 0, ended.err
@@ -266,7 +266,7 @@ def test_a_termination_is_saved_and_the_run_goes_on_from_there(goes_on: bool, re
 @pytest.mark.long
 def test_what_coordinator_refuses_ends_all(runner: Runner) -> None:
     runner.write("forever.py", FOREVER)
-    first, second = by_hand(runner, "forever.py", PACELINE_PACE="fast")
+    first, second = manually(runner, "forever.py", PACELINE_PACE="fast")
     ended, theirs = first.end(), second.end()
     assert (ended.code, theirs.code) == (1, 1)
     assert "unknown pace 'fast'" in ended.err
@@ -279,7 +279,7 @@ def test_a_run_that_is_resumed_goes_on_to_the_bit(runner: Runner) -> None:
     standing.prepare(runner, [])
     runner.write("train.py", TRAINING)
     arguments = ("train.py", "3", "0")
-    for running in by_hand(runner, *arguments, PACELINE_CHECKPOINT_EVERY="5", PACELINE_KEEP="9"):
+    for running in manually(runner, *arguments, PACELINE_CHECKPOINT_EVERY="5", PACELINE_KEEP="9"):
         ended = running.end()
         assert ended.code == 0, ended.err
     expected = numbers(ended)
@@ -287,7 +287,7 @@ def test_a_run_that_is_resumed_goes_on_to_the_bit(runner: Runner) -> None:
     for late in sorted((ended.directory / "checkpoints").iterdir())[3:]:
         shutil.rmtree(late)
     # By its name: ``last`` begins a new run where the newest is done.
-    coordinator, other = by_hand(runner, *arguments, PACELINE_RESUME=ended.directory.name, PACELINE_JSON="1")
+    coordinator, other = manually(runner, *arguments, PACELINE_RESUME=ended.directory.name, PACELINE_JSON="1")
     told = coordinator.end()
     assert (told.code, other.end().code) == (0, 0), told.err
     assert "continues after step 15" in told.err

@@ -21,7 +21,7 @@ WIRE: list[tuple[Any, list[Any]]] = [
     (messages.Fork("worker", 1, b"s"), [10, "worker", 1, b"s"]),
     (messages.Forked("worker", 1, 99), [11, "worker", 1, 99]),
     (messages.Exited("worker", 1, 99, -9), [12, "worker", 1, 99, -9]),
-    (messages.ZygoteReady({"torch": "2"}), [13, {"torch": "2"}]),
+    (messages.ForkserverReady({"torch": "2"}), [13, {"torch": "2"}]),
     (messages.Interrupt(2), [33, 2]),
     (messages.LongMessage(70_000), [36, 70_000]),
     (messages.Joined(2), [40, 2]),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from paceline.protocol.who_is_out import who_is_out
+from paceline.protocol.exclusion import excluded_workers
 
 
 @dataclass
@@ -18,7 +18,7 @@ class Lists:
     trained: list[int] = field(default_factory=lambda: [0, 0])
     returned: list[int] = field(default_factory=lambda: [0, 0])
     drained: list[int] = field(default_factory=lambda: [0, 0])
-    deals: list[int] = field(default_factory=lambda: [0, 0, 0, 0])
+    shardings: list[int] = field(default_factory=lambda: [0, 0, 0, 0])
     lost: list[int] = field(default_factory=lambda: [0, 0, 0, 0])
     common: int = 9
     joins: int = 0
@@ -27,7 +27,7 @@ class Lists:
 
     @property
     def out(self) -> list[int]:
-        return self.written or [int(is_out) for is_out in who_is_out(self)]
+        return self.written or [int(is_out) for is_out in excluded_workers(self)]
 
     @property
     def width(self) -> int:
@@ -37,7 +37,7 @@ class Lists:
         return self.finished.get(loader, [0] * len(self.gone))
 
 
-def board(gone: str, parked: str, **finished: str) -> Lists:
+def run_state(gone: str, parked: str, **finished: str) -> Lists:
     """Columns as digits, one a worker; ``loader0="110"`` are the passes over loader 0."""
     columns = {int(name.removeprefix("loader")): [int(d) for d in digits] for name, digits in finished.items()}
     return Lists([int(d) for d in gone], [int(d) for d in parked], columns)

@@ -6,11 +6,11 @@ from typing import Any
 
 import torch
 
-from paceline.data import loader_pass
-from paceline.data.read_ahead import ReadAhead
+from paceline.core.data import loader_iterator
+from paceline.core.data.prefetch_tracker import ReadAhead
 
 
-class Passes(loader_pass.LoaderCalls):
+class Passes(loader_iterator.LoaderCalls):
     """Records what a pass reports, and says whether training is over."""
 
     def __init__(self, *, training: bool = True, over_after: int | None = None) -> None:

@@ -6,7 +6,7 @@ import mmap
 import os
 import struct
 
-from paceline.memory.lock import Lock
+from paceline.core.memory.lock import Lock
 
 TIMES = 2000
 _COUNT = struct.Struct("q")

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from paceline.config import Job
-from paceline.engine.process.program import Script
+from paceline.core.process.entrypoint import Script
 from paceline.errors import PacelineError
 from paceline.events import Epoch, Metric, Output, Record, RunInfo, Started, Summary, Wrapped
 

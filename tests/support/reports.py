@@ -18,8 +18,8 @@ def size(path: Path) -> tuple[int, int]:
     return width, height
 
 
-def written(folder: Path, losses: Sequence[float | None]) -> Path:
-    path = folder / "metrics.jsonl"
+def written(directory: Path, losses: Sequence[float | None]) -> Path:
+    path = directory / "metrics.jsonl"
     lines = [
         msgspec.json.encode(Metric(step, 1, float(step), loss, 8, 0.08, 0.015, 0.005))
         for step, loss in enumerate(losses, start=1)

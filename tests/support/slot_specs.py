@@ -5,13 +5,13 @@ from __future__ import annotations
 import msgspec
 import torch
 
-from paceline.memory.slots import Spec
-from paceline.params.optimizers import StateItem
-from paceline.params.table import ParameterEntry, TensorTable
+from paceline.core.memory.optimizer_memory import OptimizerSpec
+from paceline.core.params.flat_layout import FlatLayout, ParameterEntry
+from paceline.core.params.optimizers import StateItem
 from paceline.protocol.partition import padded
 
 
-def make_table(parameters: list[tuple[tuple[int, ...], str]], *, with_rows: bool = False) -> TensorTable:
+def make_table(parameters: list[tuple[tuple[int, ...], str]], *, with_rows: bool = False) -> FlatLayout:
     """``with_rows``: gradients of all that is two-dimensional come as sparse rows."""
     entries: list[ParameterEntry] = []
     sizes: dict[str, int] = {}
@@ -23,11 +23,11 @@ def make_table(parameters: list[tuple[tuple[int, ...], str]], *, with_rows: bool
         )
         entries.append(msgspec.structs.replace(entry, offset=sizes.get(entry.vector, 0)))
         sizes[entry.vector] = entries[-1].offset + padded(size)
-    return TensorTable(tuple(entries), sizes)
+    return FlatLayout(tuple(entries), sizes)
 
 
 def make_spec(
-    table: TensorTable,
+    table: FlatLayout,
     items: list[StateItem],
     workers: int,
     servers: int,
@@ -35,5 +35,7 @@ def make_spec(
     parts: int = 0,
     *,
     whole: bool = False,
-) -> Spec:
-    return Spec(table, "torch.optim.sgd:SGD", whole, b"", settings_bytes, tuple(items), workers, servers, parts)
+) -> OptimizerSpec:
+    return OptimizerSpec(
+        table, "torch.optim.sgd:SGD", whole, b"", settings_bytes, tuple(items), workers, servers, parts
+    )

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from paceline.config import ASSIGNMENTS, DATA, ENGINES, Job
 from paceline.config_file import dump, load
-from paceline.engine.process.setup import decode_job, encode_job
+from paceline.core.process.process_config import decode_job, encode_job
 from paceline.errors import ConfigError, UsageError
 from paceline.paces import Async, Bounded, Local, Quorum, Sync
 
@@ -85,8 +85,8 @@ jobs = st.builds(
 )
 
 
-def written(folder: Path, text: str) -> Path:
-    path = folder / "config.toml"
+def written(directory: Path, text: str) -> Path:
+    path = directory / "config.toml"
     path.write_text(text, encoding="utf-8")
     return path
 

@@ -9,17 +9,17 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import torch
 
-from paceline.engine.exchange.replica import PrivateGradient
+from paceline.core.exchange.replica import PrivateGradient
+from paceline.core.memory.optimizer_memory import OptimizerMemory
+from paceline.core.params.average import SlotGradient, Vectors
+from paceline.core.params.flat_layout import FlatLayout
+from paceline.core.params.sparse_gradients import SharedSparseGradient
 from paceline.hosts.allreduce.allreduce_interface import AllReduce
-from paceline.hosts.allreduce.early_buckets import Bucket
-from paceline.hosts.allreduce.gradients_ahead import Ready
+from paceline.hosts.allreduce.bucket_publisher import Ready
+from paceline.hosts.allreduce.gradient_buckets import Bucket
 from paceline.hosts.allreduce.send_buffer import SendBuffer
-from paceline.hosts.allreduce.table_parts import averaged_of, rows_of
-from paceline.memory.slots import ExchangeMemory
+from paceline.hosts.allreduce.sparse_allgather import averaged_of, rows_of
 from paceline.network.link import Link
-from paceline.params.average import SlotGradient, Vectors
-from paceline.params.rows import Written
-from paceline.params.table import TensorTable
 
 
 class HostAverage(SendBuffer):
@@ -31,8 +31,8 @@ class HostAverage(SendBuffer):
 
     def __init__(
         self,
-        memory: ExchangeMemory,
-        table: TensorTable,
+        memory: OptimizerMemory,
+        table: FlatLayout,
         all_buckets: Sequence[Bucket],
         workers: Sequence[int],
         link: Link,
@@ -42,7 +42,7 @@ class HostAverage(SendBuffer):
         apart: PrivateGradient | None,
     ) -> None:
         self._reducers, self._apart, self._lead, self._table = reducers, apart, workers[0], table
-        self._averaged_rows: dict[int, Written] = {}
+        self._averaged_rows: dict[int, SharedSparseGradient] = {}
         # The last step in which buckets went to the all-reduce between hosts, and the indices of these buckets.
         self._given: tuple[int, set[int]] = (0, set())
         self._current = -1  # the number of the current step
@@ -61,7 +61,7 @@ class HostAverage(SendBuffer):
     def vectors(self) -> Vectors:
         return self._sent
 
-    def rows(self, param: int) -> Written:
+    def rows(self, param: int) -> SharedSparseGradient:
         return self._averaged_rows[param]
 
     def begin_average(self, number: int, *, is_on: bool) -> None:
@@ -80,7 +80,7 @@ class HostAverage(SendBuffer):
         for param, entry in enumerate(self._table.entries):
             if entry.row:
                 sources = [rows_of(self._pushed_by(worker), param, entry) for worker in own]
-                self._averaged_rows[param] = Written.of(averaged_of(sources, shares, entry))
+                self._averaged_rows[param] = SharedSparseGradient.of(averaged_of(sources, shares, entry))
         self._reducers.reduce((), is_all=True)
         return self._reducers.finish_average(number, weights)
 

@@ -15,17 +15,17 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import optim
 
-from paceline.engine.exchange.shards import Shards, counting
-from paceline.engine.exchange.stepper import Stepper
+from paceline.core.exchange.shard_updater import ShardUpdater
+from paceline.core.exchange.shards import Shards, counting
+from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec, by_place, size_bytes
+from paceline.core.memory.worker_slot import Slot
+from paceline.core.params import compiled
+from paceline.core.params.flat_layout import FlatLayout
 from paceline.hosts.allreduce.allreduce_interface import AllReduce
-from paceline.hosts.allreduce.several_hosts import by_host
-from paceline.memory import segment
-from paceline.memory.slots import ExchangeMemory, Spec, by_place, size_bytes
-from paceline.memory.worker_slot import Slot
-from paceline.network.mail import Mail
-from paceline.params import compiled
-from paceline.params.table import TensorTable
-from paceline.protocol.hosts import host_pushes, mirrors
+from paceline.hosts.allreduce.multi_host_push import by_host
+from paceline.network.tensor_inbox import TensorInbox
+from paceline.protocol.hosts import host_aggregation_rules, mirror_messages
+from paceline.system import segment
 
 _LOOK_S = 2.0  # how often a waiting worker asks the coordinator whether the other workers of its host are alive
 AVERAGES = 0  # rank of the worker whose gradient buffer receives the average of all hosts
@@ -46,12 +46,16 @@ def arithmetic() -> str:
 
 
 def expect_values(
-    mail: Mail, index: int, memory: ExchangeMemory, table: TensorTable, on_piece: Callable[[], None] | None = None
+    inbox: TensorInbox,
+    index: int,
+    memory: OptimizerMemory,
+    table: FlatLayout,
+    on_piece: Callable[[], None] | None = None,
 ) -> None:
     """Makes the parameters and state of optimizer ``index`` arrive directly in ``memory``."""
     for vector in table.sizes:
-        mail.expect(f"parameters/{index}/{vector}", memory.params[vector], on_piece)
-    mail.expect(f"state/{index}", memory.state_bytes(), on_piece)
+        inbox.expect(f"parameters/{index}/{vector}", memory.params[vector], on_piece)
+    inbox.expect(f"state/{index}", memory.state_bytes(), on_piece)
 
 
 def sources_of(
@@ -64,7 +68,7 @@ def sources_of(
     ]
 
 
-def note(memory: ExchangeMemory, told: mirrors.Follow) -> None:
+def note(memory: OptimizerMemory, told: mirror_messages.ApplyStep) -> None:
     """Copies a step's averaging coefficients, clipping factors, gradient masks and hyper-parameters to ``memory``."""
     memory.loads[0] = told.loads
     for worker, weight, factor, mask in told.sources:
@@ -82,10 +86,10 @@ class Mirror:
     ``reducers``: averages the gradients of all hosts; None if the coordinator sends the gradients."""
 
     def __init__(
-        self, spec: Spec, index: int, rank: int, memory: ExchangeMemory, reducers: AllReduce | None = None
+        self, spec: OptimizerSpec, index: int, rank: int, memory: OptimizerMemory, reducers: AllReduce | None = None
     ) -> None:
         self.memory, self._spec, self._index, self._rank, self._reducers = memory, spec, index, rank, reducers
-        self._stepper: Stepper | None = None
+        self._stepper: ShardUpdater | None = None
         self.members: tuple[int, ...] = (rank,)  # the workers that update this copy
 
     @property
@@ -100,28 +104,28 @@ class Mirror:
     def _begin_change(self) -> None:
         self.memory.held[self._rank] = 0
 
-    def expect(self, mail: Mail) -> None:
+    def expect(self, inbox: TensorInbox) -> None:
         """Makes received parameters, optimizer state and gradients arrive directly in ``memory``."""
         table, memory, index = self._spec.table, self.memory, self._index
-        expect_values(mail, index, memory, table, self._begin_change)
+        expect_values(inbox, index, memory, table, self._begin_change)
         for worker, slot in enumerate(memory.slots):
             if worker == self._rank:
                 continue
             for vector in table.dense_sizes:
-                mail.expect(f"push/{index}/{worker}/{vector}", slot.gradient[vector])
+                inbox.expect(f"push/{index}/{worker}/{vector}", slot.gradient[vector])
             for param, area in slot.rows.items():
                 entry = table.entries[param]
                 values = slot.gradient[entry.vector][entry.offset : entry.offset + entry.size]
-                mail.expect(f"push/{index}/{worker}/count/{param}", area[:1])
-                mail.make_room(f"push/{index}/{worker}/numbers/{param}", area[1:])
-                mail.make_room(f"push/{index}/{worker}/values/{param}", values)
+                inbox.expect(f"push/{index}/{worker}/count/{param}", area[:1])
+                inbox.register_buffer(f"push/{index}/{worker}/numbers/{param}", area[1:])
+                inbox.register_buffer(f"push/{index}/{worker}/values/{param}", values)
 
-    def follow(self, told: mirrors.Follow, optimizer: optim.Optimizer) -> None:
+    def follow(self, told: mirror_messages.ApplyStep, optimizer: optim.Optimizer) -> None:
         """Applies the optimizer step that ``told`` describes. Its gradients have arrived before. Raises Broken."""
         self._receive(told)
         self._step(told, optimizer, 0, 1)
 
-    def _receive(self, told: mirrors.Follow) -> None:
+    def _receive(self, told: mirror_messages.ApplyStep) -> None:
         """Records in ``memory`` how the step averages the workers' gradients.
 
         If the hosts all-reduce their gradients, first waits for the average. Raises Broken if it does not arrive.
@@ -139,11 +143,11 @@ class Mirror:
         """Returns the rank whose buffer holds the average with ``worker``'s gradient; None if it was not averaged."""
         return None
 
-    def _step(self, told: mirrors.Follow, optimizer: optim.Optimizer, share: int, shares: int) -> None:
+    def _step(self, told: mirror_messages.ApplyStep, optimizer: optim.Optimizer, share: int, shares: int) -> None:
         if self._stepper is None:
             shards = Shards(self._spec, self.memory, type(optimizer), vars(optimizer))
             # ``saves=False`` keeps no undo log, since this copy of the parameters is discarded after a crash.
-            self._stepper = Stepper(shards, self.memory, saves=False, sources=by_host)
+            self._stepper = ShardUpdater(shards, self.memory, saves=False, sources=by_host)
         contributors = tuple(source[0] for source in told.sources)
         self._begin_change()
         self._stepper.update_share(told.number, contributors, share, shares)
@@ -157,10 +161,10 @@ class HostMirror(Mirror):
 
     def __init__(
         self,
-        spec: Spec,
+        spec: OptimizerSpec,
         index: int,
         rank: int,
-        memory: ExchangeMemory,
+        memory: OptimizerMemory,
         members: Sequence[int],
         others: int,
         is_whole: Callable[[], bool],
@@ -170,19 +174,19 @@ class HostMirror(Mirror):
         self.members, self._lead, self._others, self._is_whole = tuple(members), members[0], others, is_whole
 
     @staticmethod
-    def make(spec: Spec) -> tuple[int, ExchangeMemory]:
+    def make(spec: OptimizerSpec) -> tuple[int, OptimizerMemory]:
         """Allocates shared memory for the parameters of a host. Returns its file descriptor, too. Raises HostError."""
         size, stripes = size_bytes(spec), by_place(spec)
         descriptor = segment.create("mirror", size, stripes, spec.workers)
         memory = segment.attach(descriptor)
         segment.enlarge(memory, segment.in_use(size, stripes, spec.workers))
-        return descriptor, ExchangeMemory(memory, spec)
+        return descriptor, OptimizerMemory(memory, spec)
 
     @property
     def is_lead(self) -> bool:
         return self._rank == self._lead
 
-    def follow(self, told: mirrors.Follow, optimizer: optim.Optimizer) -> None:
+    def follow(self, told: mirror_messages.ApplyStep, optimizer: optim.Optimizer) -> None:
         """Updates this worker's shard of the parameters, and waits until the host's other workers have updated theirs.
 
         Raises Broken if the step fails. If it raises Undecided, call it again to continue the step.
@@ -198,14 +202,14 @@ class HostMirror(Mirror):
         for member in self.members:
             self._await(memory.stepped, member, number)
         if self.is_lead:
-            memory.tell_word(memory.brought, lead, host_pushes.version(number, told.loads))
+            memory.tell_word(memory.brought, lead, host_aggregation_rules.version(number, told.loads))
 
     def _slot_of(self, worker: int) -> int | None:
         return None if worker in self.members else self._others
 
-    def fill(self, told: mirrors.Brought) -> None:
+    def fill(self, told: mirror_messages.ParametersSent) -> None:
         """Waits until this host's copy of the parameters has the coordinator's newest values. Raises Broken."""
-        memory, version = self.memory, host_pushes.version(told.number, told.loads)
+        memory, version = self.memory, host_aggregation_rules.version(told.number, told.loads)
         # Set only this worker's step number: the other workers may already be in a later step.
         memory.stepped[self._rank] = told.number
         if told.comes:

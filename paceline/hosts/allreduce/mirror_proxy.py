@@ -11,16 +11,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from paceline.engine.exchange.exchange import Exchange
-from paceline.engine.exchange.shards import counting
-from paceline.hosts.allreduce.early_buckets import buckets
+from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.exchange.shards import counting
+from paceline.core.params.average import counted_as
+from paceline.hosts.allreduce.gradient_buckets import buckets
 from paceline.hosts.allreduce.mirror import sources_of
 from paceline.hosts.allreduce.send_buffer import SendBuffer
-from paceline.hosts.allreduce.table_parts import written_of
+from paceline.hosts.allreduce.sparse_allgather import written_of
 from paceline.network.link import Link
-from paceline.network.mail import LETTER_BYTES, Letters
-from paceline.params.average import counted_as
-from paceline.protocol.hosts import mirrors
+from paceline.network.tensor_inbox import LETTER_BYTES, CoalescingSender
+from paceline.protocol.hosts import mirror_messages
 
 
 class Forward:
@@ -32,17 +32,17 @@ class Forward:
 
     def __init__(
         self,
-        exchange: Exchange,
+        dist_optimizer: DistOptimizer,
         index: int,
         others: Sequence[int],
         members: Sequence[int],
         link: Link | None,
-        closed: Callable[[mirrors.Follow], None],
+        closed: Callable[[mirror_messages.ApplyStep], None],
     ) -> None:
         self._closed = closed
-        self._memory, self._table, self._index = exchange.memory, exchange.spec.table, index
+        self._memory, self._table, self._index = dist_optimizer.memory, dist_optimizer.spec.table, index
         self._others, self._members = tuple(others), frozenset(members)
-        self._follow: mirrors.Follow | None = None
+        self._follow: mirror_messages.ApplyStep | None = None
         self._settings = (-1, -1)  # the worker whose hyper-parameters were sent last, and their version
         self._rows_bytes = 0
         self._send_buffer: SendBuffer | None = None
@@ -55,10 +55,10 @@ class Forward:
                 others,
                 name,
                 link,
-                exchange.number + 1,
+                dist_optimizer.step + 1,
                 send_rows=self._send_rows,
             )
-        rounds = exchange.in_rounds
+        rounds = dist_optimizer.step_synchronizer
         assert rounds is not None
         rounds.mirror = self
 
@@ -75,7 +75,7 @@ class Forward:
         if self._send_buffer is not None:
             self._send_buffer.allow(number + 1)
 
-    def follow(self, number: int) -> mirrors.Follow | None:
+    def follow(self, number: int) -> mirror_messages.ApplyStep | None:
         """Returns the request to repeat step ``number`` on the other host. None: send new parameters instead."""
         return self._follow if self._follow is not None and self._follow.number == number else None
 
@@ -102,10 +102,10 @@ class Forward:
         sources = sources_of(slots, number, contributors)
         # Reads each worker's count of loaded checkpoints at this step. ``memory.loads`` may include a later load.
         loads = max(slots[worker].loads(number) for worker in contributors)
-        self._follow = mirrors.Follow(number, loads, sources, settings)
+        self._follow = mirror_messages.ApplyStep(number, loads, sources, settings)
         self._closed(self._follow)
 
-    def _send_rows(self, letters: Letters) -> None:
+    def _send_rows(self, letters: CoalescingSender) -> None:
         (worker,) = self._others
         slot, name = self._memory.slots[worker], f"push/{self._index}/{worker}"
         for param, area in slot.rows.items():  # also sends tables without a gradient; their row count is 0

@@ -18,10 +18,10 @@ from paceline.hosts.allreduce.mirror import arithmetic
 from paceline.hosts.allreduce.topology import Topology
 from paceline.network.connect import connect
 from paceline.network.link import Link
-from paceline.network.link_ends import Event, LinkClosed, LinkEnded, PeerConnected, Received
+from paceline.network.link_events import Event, LinkClosed, LinkEnded, PeerConnected, Received
 from paceline.network.listener import Listener
-from paceline.network.mail import Bundle
-from paceline.protocol.hosts import reducer_shares
+from paceline.network.tensor_inbox import Bundle
+from paceline.protocol.hosts import reduce_scatter
 from paceline.protocol.hosts.link_session import InvalidMessage, Peer
 
 if TYPE_CHECKING:
@@ -40,20 +40,20 @@ class PeerSender:
 
     def __init__(self, peers: Peers, index: int) -> None:
         self._peers, self._index = peers, index
-        self._bundles: dict[int, Bundle[reducer_shares.EnclosedMessage]] = {
+        self._bundles: dict[int, Bundle[reduce_scatter.EnclosedMessage]] = {
             other: Bundle(partial(self._send, other)) for other in peers.others
         }
 
-    def put(self, other: int, said: reducer_shares.One, payload: memoryview | None = None) -> None:
+    def put(self, other: int, said: reduce_scatter.One, payload: memoryview | None = None) -> None:
         """Sends a message to worker ``other``. Do not change a large payload before it has arrived: it is not
         copied."""
         bundle, size = self._bundles[other], len(payload or b"")
         if bundle.has_room(size):
-            bundle.enclose(reducer_shares.EnclosedMessage(said, bytes(payload or b"")), size)
+            bundle.enclose(reduce_scatter.EnclosedMessage(said, bytes(payload or b"")), size)
         else:
             self._peers.send(other, said, payload)
 
-    def put_to_all(self, said: reducer_shares.One) -> None:
+    def put_to_all(self, said: reduce_scatter.One) -> None:
         for other in self._peers.others:
             self.put(other, said)
 
@@ -61,12 +61,12 @@ class PeerSender:
         for bundle in self._bundles.values():
             bundle.send()
 
-    def _send(self, other: int, enclosed: list[reducer_shares.EnclosedMessage]) -> None:
+    def _send(self, other: int, enclosed: list[reduce_scatter.EnclosedMessage]) -> None:
         match enclosed:
-            case [reducer_shares.EnclosedMessage(said=said, data=b"")]:
+            case [reduce_scatter.EnclosedMessage(said=said, data=b"")]:
                 self._peers.send(other, said)
             case _:
-                self._peers.send(other, reducer_shares.ReducerLetter(self._index, enclosed[-1].said.number, enclosed))
+                self._peers.send(other, reduce_scatter.ReducerLetter(self._index, enclosed[-1].said.number, enclosed))
 
 
 class Peers:
@@ -88,7 +88,7 @@ class Peers:
         self._end = dataclasses.replace(
             coordinator.settings,
             me=Peer(rank, ROLE),
-            messages=reducer_shares.AnyReducerMessage,
+            messages=reduce_scatter.AnyReducerMessage,
             sink=self._sink,
             place=self._place,
         )
@@ -136,15 +136,15 @@ class Peers:
         is_late = time.monotonic() > self._first_end_s + _LAST_S
         return self.has_lost_one or is_late or any(host in gone for host in hosts)
 
-    def add(self, exchange: int, reducers: Reducers) -> None:
-        self._reducers[exchange] = reducers
+    def add(self, dist_optimizer: int, reducers: Reducers) -> None:
+        self._reducers[dist_optimizer] = reducers
 
-    def send(self, other: int, message: reducer_shares.ReducerMessage, payload: memoryview | None = None) -> None:
+    def send(self, other: int, message: reduce_scatter.ReducerMessage, payload: memoryview | None = None) -> None:
         """Sends a message. Does nothing if the link has ended: threads that wait for an answer notice that."""
         try:
             self._links[other].send(message, payload)
             self.sent_bytes += (
-                message.size_bytes if isinstance(message, reducer_shares.ReducerLetter) else len(payload or b"")
+                message.size_bytes if isinstance(message, reduce_scatter.ReducerLetter) else len(payload or b"")
             )
         except LinkEnded:
             return
@@ -172,13 +172,13 @@ class Peers:
                 raise InvalidMessage(f"{link.peer} is not the first worker of a machine; these are {self.others}")
             case PeerConnected(link=link) if link.peer.rank > self.rank:
                 self._links[link.peer.rank] = link
-            case Received(link=link, message=message, payload=payload) if message.exchange in self._reducers:
-                self._reducers[message.exchange].heard(link.peer.rank, message, len(payload or b""))
+            case Received(link=link, message=message, payload=payload) if message.dist_optimizer in self._reducers:
+                self._reducers[message.dist_optimizer].heard(link.peer.rank, message, len(payload or b""))
             case LinkClosed():
                 self._first_end_s = min(self._first_end_s, time.monotonic())
                 for reducers in self._reducers.values():
                     reducers.changed()
 
     def _place(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
-        reducers = self._reducers.get(message.exchange)
+        reducers = self._reducers.get(message.dist_optimizer)
         return None if reducers is None else reducers.place(link.peer.rank, message, size_bytes)

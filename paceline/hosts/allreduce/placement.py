@@ -8,11 +8,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from paceline.config import Job
+from paceline.core.memory.optimizer_memory import OptimizerSpec
+from paceline.core.params.average import WIDE
+from paceline.core.params.flat_layout import vector_dtype
 from paceline.hosts.allreduce.topology import Topology
-from paceline.memory.slots import Spec
-from paceline.params.average import WIDE
-from paceline.params.table import vector_dtype
-from paceline.protocol.hosts.mirrors import COORDINATOR, HOST, MIRROR, OWN, REDUCER
+from paceline.protocol.hosts.mirror_messages import COORDINATOR, HOST, MIRROR, OWN, REDUCER
 
 
 def may_reduce(job: Job) -> bool:
@@ -24,7 +24,7 @@ def _may_mirror(job: Job) -> bool:
     return job.pace.averages_gradients and not job.servers and not job.batches_per_step
 
 
-def has_tables(spec: Spec) -> bool:
+def has_tables(spec: OptimizerSpec) -> bool:
     return any(entry.row for entry in spec.table.entries)
 
 
@@ -36,7 +36,7 @@ class Placement:
     coordinator: str  # the coordinator's host
     can_borrow: bool  # True if this process can map the coordinator's shared memory
     computes_alike: bool  # True if the same computation gives the same bits here and on the coordinator's host
-    is_newcomer: bool
+    is_joiner: bool
 
     @property
     def shares_dense(self) -> bool:
@@ -51,17 +51,17 @@ class Placement:
         """True if this worker should all-reduce gradients with other hosts. False if it joined a running job."""
         hosts = self.around.hosts
         are_known = len(hosts) == self.job.workers and self.around.are_apart and hosts[0] == self.coordinator
-        return may_reduce(self.job) and are_known and self.around.store is not None and not self.is_newcomer
+        return may_reduce(self.job) and are_known and self.around.store is not None and not self.is_joiner
 
-    def reduces(self, spec: Spec) -> bool:
+    def reduces(self, spec: OptimizerSpec) -> bool:
         """True if the hosts average these gradients among themselves. They do not average 16-bit gradients."""
         is_wide = any(vector_dtype(vector) in WIDE for vector in spec.table.sizes)
         return self.may_reduce and not is_wide and (self.shares_dense or has_tables(spec))
 
-    def place(self, spec: Spec | None = None, *, reduces: bool) -> str:
-        """Returns where this worker's parameters are stored: a constant of ``protocol/hosts/mirrors.py``."""
+    def place(self, spec: OptimizerSpec | None = None, *, reduces: bool) -> str:
+        """Returns where this worker's parameters are stored: a constant of ``protocol/hosts/mirror_messages.py``."""
         # A worker that joins later first computes on dummy batches. Its gradients must stay out of the average.
-        if not _may_mirror(self.job) or self.is_newcomer:
+        if not _may_mirror(self.job) or self.is_joiner:
             return OWN
         if self.can_borrow:
             return COORDINATOR

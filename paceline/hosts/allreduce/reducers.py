@@ -2,7 +2,7 @@
 
     gradients of a host --a shard to each reducer--> reducers average their shards --averages--> all hosts
 
-The protocol is in protocol/hosts/reducer_shares.py. Gradients and averages are sent without a copy. That is safe: only
+The protocol is in protocol/hosts/reduce_scatter.py. Gradients and averages are sent without a copy. That is safe: only
 the next step overwrites them, and no worker begins the next step before all hosts have received this step's data.
 """
 
@@ -13,17 +13,17 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from paceline.codecs.codec import Codec
-from paceline.hosts.allreduce.coded_parts import CodedParts
-from paceline.hosts.allreduce.early_buckets import Bucket
-from paceline.hosts.allreduce.gradient_parts import GradientParts
+from paceline.core.params.average import SlotGradient, Vectors, average_into
+from paceline.core.params.flat_layout import FlatLayout, vector_dtype
+from paceline.core.params.sparse_gradients import SharedSparseGradient
+from paceline.hosts.allreduce.compressed_allreduce import CodedParts
+from paceline.hosts.allreduce.dense_buffers import GradientParts
+from paceline.hosts.allreduce.gradient_buckets import Bucket
 from paceline.hosts.allreduce.peers import Peers, PeerSender
-from paceline.hosts.allreduce.table_parts import TableParts
-from paceline.network.mail import PIECE_BYTES
-from paceline.params.average import SlotGradient, Vectors, average_into
-from paceline.params.rows import Written
-from paceline.params.table import TensorTable, vector_dtype
-from paceline.protocol.hosts import reducer_shares
+from paceline.hosts.allreduce.sparse_allgather import TableParts
+from paceline.hosts.codecs.codec import Codec
+from paceline.network.tensor_inbox import PIECE_BYTES
+from paceline.protocol.hosts import reduce_scatter
 from paceline.protocol.hosts.link_session import InvalidMessage
 
 FOR_ALL_BYTES = 2**15  # up to this size, sending everything to all hosts is faster than reduce-scatter and all-gather
@@ -32,7 +32,7 @@ _LOOK_S = 0.5
 logger = logging.getLogger(__name__)
 
 
-def is_for_all(table: TensorTable) -> bool:
+def is_for_all(table: FlatLayout) -> bool:
     """True if the dense gradients are so small that each host averages all of them, not only a shard."""
     return sum(size * vector_dtype(vector).itemsize for vector, size in table.dense_sizes.items()) <= FOR_ALL_BYTES
 
@@ -49,7 +49,7 @@ class Reducers:
         self,
         index: int,
         peers: Peers,
-        table: TensorTable,
+        table: FlatLayout,
         buckets: Sequence[Bucket],
         averages: SlotGradient,
         hosts: Mapping[int, Sequence[int]],
@@ -76,7 +76,7 @@ class Reducers:
         self._changed = threading.Condition(lock)  # notified when all averages have arrived, or will not arrive
         self._has_work = threading.Condition(lock)  # notified when the averaging thread has something to do
         cells = [*self._parts.owned, *self._tables]
-        self._gathering = reducer_shares.ArrivedGradients(self._rank, self.members, cells, is_for_all=self._is_for_all)
+        self._gathering = reduce_scatter.ArrivedGradients(self._rank, self.members, cells, is_for_all=self._is_for_all)
         self.has_ended = False
         self.is_on = False
         self._sent: dict[int, int] = {}  # gradient chunk -> the last step whose average was sent
@@ -86,7 +86,7 @@ class Reducers:
         self._thread = threading.Thread(target=self._average_forever, name="paceline-reducer", daemon=True)
         peers.add(index, self)
 
-    def use(self, own: Vectors, own_rows: Callable[[int], Written], to: SlotGradient | None) -> None:
+    def use(self, own: Vectors, own_rows: Callable[[int], SharedSparseGradient], to: SlotGradient | None) -> None:
         """Sets the source of this host's gradients. ``own_rows(param)`` returns a sparse gradient. ``to``: a
         second buffer for the averages, or None."""
         self._own_rows, self._to = own_rows, to
@@ -131,7 +131,7 @@ class Reducers:
         self._send_parts(post, buckets)
         if is_all:
             self._send_rows(post)
-            given = reducer_shares.Given(self._index, self._gathering.number)
+            given = reduce_scatter.GradientsSent(self._index, self._gathering.number)
             post.put_to_all(given)
         post.send()
         if is_all:
@@ -141,7 +141,7 @@ class Reducers:
         number = self._gathering.number
         for place in places:
             for cell in self._parts.of[place]:
-                said = reducer_shares.GradientShare(self._index, number, cell)
+                said = reduce_scatter.GradientShare(self._index, number, cell)
                 for other in self._peers.others:
                     if part := self._parts.part(cell, other, number):
                         post.put(other, said, part)
@@ -157,7 +157,7 @@ class Reducers:
             size = len(payload)
             for start in range(0, max(size, 1), PIECE_BYTES):
                 stop = min(start + PIECE_BYTES, size)
-                said = reducer_shares.SentRows(self._index, number, cell, count, start, stop == size)
+                said = reduce_scatter.SentRows(self._index, number, cell, count, start, stop == size)
                 for other in self._peers.others:
                     post.put(other, said, payload[start:stop])
             self.heard(self._rank, said, 0)
@@ -197,7 +197,7 @@ class Reducers:
         """Tells all hosts that this step's average is not used, and waits until they know."""
         if not self.is_on:
             return
-        off = reducer_shares.Off(self._index, self._gathering.number)
+        off = reduce_scatter.AverageCancelled(self._index, self._gathering.number)
         for other in self._peers.others:
             self._peers.send(other, off)
         self.heard(self._rank, off, 0)
@@ -216,11 +216,11 @@ class Reducers:
         """Returns the memory for a message's payload, or None if the message is invalid."""
         room = None
         match message:
-            case reducer_shares.SentRows(cell=cell) if cell in self._tables:
+            case reduce_scatter.SentRows(cell=cell) if cell in self._tables:
                 return self._tables[cell].place(sender, message, size_bytes)
-            case reducer_shares.GradientShare(cell=cell, number=number):
+            case reduce_scatter.GradientShare(cell=cell, number=number):
                 room = self._parts.place_part(sender, cell, number)
-            case reducer_shares.AveragedShare(cell=cell):
+            case reduce_scatter.AveragedShare(cell=cell):
                 room = self._parts.place_average(sender, cell)
         return room if room is not None and len(room) == size_bytes else None
 
@@ -229,40 +229,40 @@ class Reducers:
 
         ``size_bytes``: the size of its payload, which is already in its buffer. Raises InvalidMessage.
         """
-        if isinstance(message, reducer_shares.ReducerLetter):
+        if isinstance(message, reduce_scatter.ReducerLetter):
             for one in message.enclosed:
                 self._open(sender, one)
             return
         is_own, gathering = sender == self._rank, self._gathering
-        if isinstance(message, reducer_shares.GradientShare | reducer_shares.AveragedShare) and not (
+        if isinstance(message, reduce_scatter.GradientShare | reduce_scatter.AveragedShare) and not (
             size_bytes or is_own
         ):
             raise InvalidMessage(
                 f"worker {sender} sent a {type(message).__name__} of part {message.cell} without values"
             )
-        if isinstance(message, reducer_shares.AveragedShare):
+        if isinstance(message, reduce_scatter.AveragedShare):
             self._parts.came(sender, message.cell)
             return  # wakes no thread: threads wait only for the message that all averages were sent
         with self._changed:
             match message:
-                case reducer_shares.SentRows(number=number, cell=cell):
+                case reduce_scatter.SentRows(number=number, cell=cell):
                     if cell not in self._tables:
                         raise InvalidMessage(f"worker {sender} sent rows of part {cell}, which is not sparse")
                     if not is_own:
                         self._tables[cell].receive(sender, message, size_bytes)
                     if is_own or message.ends:
                         gathering.part(sender, number, cell)
-                case reducer_shares.GradientShare(number=number, cell=cell):
+                case reduce_scatter.GradientShare(number=number, cell=cell):
                     gathering.part(sender, number, cell)
-                case reducer_shares.Given(number=number):
+                case reduce_scatter.GradientsSent(number=number):
                     gathering.given(sender, number)
-                case reducer_shares.Averaged(number=number):
+                case reduce_scatter.Averaged(number=number):
                     gathering.averaged(sender, number)
-                case reducer_shares.Off(number=number):
+                case reduce_scatter.AverageCancelled(number=number):
                     gathering.off(sender, number)
             self._wake()
 
-    def _open(self, sender: int, one: reducer_shares.EnclosedMessage) -> None:
+    def _open(self, sender: int, one: reduce_scatter.EnclosedMessage) -> None:
         if one.data:
             room = self.place(sender, one.said, len(one.data))
             if room is None:
@@ -303,10 +303,10 @@ class Reducers:
                     return number, gathering.shares, *gathering.next()
                 is_averaged = gathering.is_averaged
             if is_averaged:
-                self._averages_post.put_to_all(reducer_shares.Averaged(self._index, number))
+                self._averages_post.put_to_all(reduce_scatter.Averaged(self._index, number))
             self._averages_post.send()
             if is_averaged:
-                self.heard(self._rank, reducer_shares.Averaged(self._index, number), 0)
+                self.heard(self._rank, reduce_scatter.Averaged(self._index, number), 0)
             with self._has_work:
                 while not (self.has_ended or gathering.has_next or gathering.is_averaged):
                     self._has_work.wait()
@@ -321,6 +321,6 @@ class Reducers:
         if self._is_for_all:
             return
         self._sent[cell] = number
-        said, average = reducer_shares.AveragedShare(self._index, number, cell), self._parts.average(cell, number)
+        said, average = reduce_scatter.AveragedShare(self._index, number, cell), self._parts.average(cell, number)
         for other in self._peers.others:
             self._averages_post.put(other, said, average)

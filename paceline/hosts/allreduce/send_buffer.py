@@ -15,15 +15,15 @@ from contextlib import suppress
 
 import torch
 
+from paceline.core.memory.optimizer_memory import OptimizerMemory
+from paceline.core.params.average import average_over
+from paceline.core.params.flat_layout import FlatLayout, vector_dtype
 from paceline.hosts.allreduce.allreduce_interface import AllReduce
-from paceline.hosts.allreduce.early_buckets import ALL, ANEW, Bucket
-from paceline.hosts.allreduce.gradients_ahead import Ready
-from paceline.memory.slots import ExchangeMemory
+from paceline.hosts.allreduce.bucket_publisher import Ready
+from paceline.hosts.allreduce.gradient_buckets import ALL, ANEW, Bucket
 from paceline.network.link import Link
-from paceline.network.link_ends import LinkEnded
-from paceline.network.mail import Letters
-from paceline.params.average import average_over
-from paceline.params.table import TensorTable, vector_dtype
+from paceline.network.link_events import LinkEnded
+from paceline.network.tensor_inbox import CoalescingSender
 
 _LOOK_S = 0.5
 _FIRST_BYTES = 256 * 1024
@@ -59,20 +59,20 @@ class SendBuffer(SharedReduce):
 
     def __init__(
         self,
-        memory: ExchangeMemory,
-        table: TensorTable,
+        memory: OptimizerMemory,
+        table: FlatLayout,
         all_buckets: Sequence[Bucket],
         workers: Sequence[int],
         name: str,
         link: Link,
         number: int,
         ready: Ready | None = None,
-        send_rows: Callable[[Letters], None] = lambda letters: None,
+        send_rows: Callable[[CoalescingSender], None] = lambda letters: None,
     ) -> None:
         super().__init__(ready)
         self._memory, self._name, self._link, self._send_rows = memory, name, link, send_rows
         self.workers = self._sources = tuple(workers)
-        self._letters = Letters(link, writes=True)
+        self._letters = CoalescingSender(link, writes=True)
         self._buckets = all_buckets
         self._sent = {v: torch.zeros(size, dtype=vector_dtype(v)) for v, size in table.dense_sizes.items()}
         self._shares = dict.fromkeys(workers, 1 / len(workers))  # each worker's weight in the last average

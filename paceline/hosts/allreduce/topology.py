@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.memory.borrow import this_host
+from paceline.system.map_via_proc import this_host
 
 _LOOK_S = 0.01
 

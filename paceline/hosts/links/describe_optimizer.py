@@ -7,12 +7,12 @@ from typing import Any
 import msgspec
 from torch import optim
 
+from paceline.core.memory.optimizer_memory import OptimizerSpec
+from paceline.core.params import optimizers
+from paceline.core.params.flat_layout import trained_by
 from paceline.errors import ConfigError
-from paceline.memory.slots import Spec
-from paceline.network.mail import describe_document
-from paceline.params import optimizers
-from paceline.params.table import trained_by
-from paceline.protocol.hosts.calls import Parameter, SharedOptimizer
+from paceline.network.tensor_inbox import describe_document
+from paceline.protocol.hosts.rpc_methods import Parameter, SharedOptimizer
 
 
 def check_rebuildable(optimizer: optim.Optimizer) -> None:
@@ -34,7 +34,7 @@ def check_rebuildable(optimizer: optim.Optimizer) -> None:
         )
 
 
-def describe_optimizer(optimizer: optim.Optimizer, spec: Spec, with_rows: set[int]) -> SharedOptimizer:
+def describe_optimizer(optimizer: optim.Optimizer, spec: OptimizerSpec, with_rows: set[int]) -> SharedOptimizer:
     """Returns the description from which the proxy rebuilds the optimizer. ``with_rows``: the ``id()`` of each
     parameter with sparse gradients."""
     return SharedOptimizer(

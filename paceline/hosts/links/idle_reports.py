@@ -11,11 +11,11 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from paceline.engine.process.activity import Activity, activity
-from paceline.hosts.links.worker_link import Line
+from paceline.hosts.links.worker_link import ProxyChannel
 from paceline.network.link import Link
-from paceline.network.link_ends import LinkEnded
+from paceline.network.link_events import LinkEnded
 from paceline.protocol.hosts.remote_messages import IdleReport
+from paceline.system.process_stats import Activity, activity
 
 _LOOK_S = 1.0
 _PROC = Path("/proc")
@@ -37,12 +37,12 @@ class IdleTime:
         return now_s - self._since_s
 
 
-def tell_idle_time(link: Link, line: Line) -> None:
+def tell_idle_time(link: Link, line: ProxyChannel) -> None:
     """Starts a thread that reports the idle time until the link ends."""
     threading.Thread(target=_watch, args=(link, line), name="paceline-idle", daemon=True).start()
 
 
-def _watch(link: Link, line: Line) -> None:
+def _watch(link: Link, line: ProxyChannel) -> None:
     idle = IdleTime(time.monotonic(), activity(_PROC, os.getpid()))
     pause = threading.Event()
     with suppress(LinkEnded):

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 import torch
 from torch import nn, optim
 
+from paceline.core.params import optimizers
+from paceline.core.params.flat_layout import DTYPES, WINDOW, ParameterEntry, is_window, zeros
 from paceline.errors import ConfigError
-from paceline.network.mail import MOST_BYTES, SentState, without_values
-from paceline.params import optimizers
-from paceline.params.table import DTYPES, WINDOW, ParameterEntry, is_window, zeros
-from paceline.protocol.hosts.calls import Parameter, SharedOptimizer
+from paceline.network.tensor_inbox import MAX_BYTES, SentState, without_values
+from paceline.protocol.hosts.rpc_methods import Parameter, SharedOptimizer
 
 
 def make(asked: SharedOptimizer) -> tuple[optim.Optimizer, dict[int, str], set[int]]:
@@ -69,8 +69,8 @@ def check(told: Sequence[Parameter | ParameterEntry]) -> int:
             raise ConfigError(f"{one.name} is invalid: {one.dtype} of shape {one.shape} with strides {one.stride}")
         last = sum((size - 1) * step for size, step in zip(one.shape, one.stride, strict=True))
         size_bytes += (last + 1) * DTYPES[one.dtype].itemsize if all(one.shape) else 0
-        if size_bytes > MOST_BYTES:
-            raise ConfigError(f"{one.name} of shape {one.shape} has more than {MOST_BYTES >> 30} GB")
+        if size_bytes > MAX_BYTES:
+            raise ConfigError(f"{one.name} of shape {one.shape} has more than {MAX_BYTES >> 30} GB")
     return size_bytes
 
 

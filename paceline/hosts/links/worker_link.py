@@ -14,35 +14,35 @@ from typing import Any, NoReturn, TypeAlias
 import torch
 
 from paceline.network.link import Link
-from paceline.network.link_ends import Event, LinkClosed, LinkEnded, Received
-from paceline.network.mail import Mail, send, send_document
-from paceline.protocol.hosts import mirrors, remote_messages
+from paceline.network.link_events import Event, LinkClosed, LinkEnded, Received
+from paceline.network.tensor_inbox import TensorInbox, send, send_document
+from paceline.protocol.hosts import mirror_messages, remote_messages
 
 # The requests that the proxy may send to a worker while the worker waits for the answer to its own call.
 Asked: TypeAlias = (
-    remote_messages.Show
-    | remote_messages.Keep
+    remote_messages.GetScriptState
+    | remote_messages.SetScriptState
     | remote_messages.KeepServedRows
-    | remote_messages.Fill
+    | remote_messages.GetInitialParameters
     | remote_messages.Final
-    | remote_messages.Where
-    | mirrors.SendAverage
-    | mirrors.SendOwn
-    | mirrors.Close
+    | remote_messages.GetCallSite
+    | mirror_messages.SendAverage
+    | mirror_messages.SendOwn
+    | mirror_messages.CommitStep
 )
 STOPPED = 75  # the exit code of a worker that was told to stop, or has lost the coordinator
 _GRACE_S = 2.0  # how long the script may continue after the run has ended, before its process is killed
 
 
-class NotLetIn(Exception):
+class RankInUseError(Exception):
     """The coordinator has refused this process, since it believes that the rank's previous process is still alive."""
 
 
-class Line:
+class ProxyChannel:
     """The connection of remote worker ``rank`` to its proxy: sends calls and tensors, and waits for answers."""
 
     def __init__(self, rank: int) -> None:
-        self._rank, self.mail, self.is_over = rank, Mail(), False
+        self._rank, self.inbox, self.is_over = rank, TensorInbox(), False
         self.is_in = False  # True once the coordinator has accepted this process
         self.is_leaving = False  # True once the script has ended and waits for its last answer
         self.asks = False  # True while the script is blocked in a call to the coordinator
@@ -60,13 +60,13 @@ class Line:
         """Handles a message of the proxy, or the link's end. If the run is over, prints why. The script's next call of
         paceline then ends the process. Without such a call, the process is killed after _GRACE_S."""
         match event:
-            case Received(message=remote_messages.Answer()) if self.is_leaving:
+            case Received(message=remote_messages.RpcResponse()) if self.is_leaving:
                 self.is_over = True  # the link will end next, which is no error
             case Received(message=remote_messages.RunEnded(reason=reason)) if not self.is_over:
                 self._end_soon(f"the run has ended: {reason}")
             case LinkClosed(reason=reason) if self.is_in and not self.is_over:
                 self._end_soon(f"it lost the connection to the run: {reason}")
-        self.mail.put(event)
+        self.inbox.put(event)
 
     @contextmanager
     def kept(self) -> Iterator[None]:
@@ -106,12 +106,12 @@ class Line:
         with self.kept():
             return send_document(self.link, prefix, value)
 
-    def answer(self, heed: Callable[[Asked], None]) -> remote_messages.Answer:
+    def answer(self, heed: Callable[[Asked], None]) -> remote_messages.RpcResponse:
         """Waits for the answer to the worker's call. ``heed``: handles requests that arrive before the answer."""
         self.awaits = True
         while True:
-            match self.mail.events.get():
-                case Received(message=remote_messages.Answer() as answer):
+            match self.inbox.events.get():
+                case Received(message=remote_messages.RpcResponse() as answer):
                     self.awaits = False
                     return answer
                 case Received(message=asked) if isinstance(asked, Asked):
@@ -123,7 +123,7 @@ class Line:
 
     def _lost(self, reason: str) -> NoReturn:
         if not self.is_in:
-            raise NotLetIn(reason)
+            raise RankInUseError(reason)
         self.give_up(reason)
 
     def give_up(self, reason: str) -> NoReturn:

@@ -9,16 +9,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
-from paceline.engine.process.context import Context
+from paceline.core.memory.channel import Channel, Closed
+from paceline.core.memory.run_state import AWAITS_ITS_WORKER, Aborted, RunState
+from paceline.core.process.context import Context
 from paceline.errors import ConfigError, WorkersLost
-from paceline.hosts.links.proxy_door import Door
+from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.hosts.links.worker_link import Asked
-from paceline.memory.board import AWAITS_ITS_WORKER, Aborted, Board
-from paceline.memory.channel import Channel, Closed
-from paceline.memory.system_calls import pidfd_kill, pidfd_open
 from paceline.network.job_key import JobKey
 from paceline.network.link import Link
-from paceline.network.link_ends import (
+from paceline.network.link_events import (
     Disconnected,
     Event,
     LinkClosed,
@@ -30,25 +29,26 @@ from paceline.network.link_ends import (
     Reconnected,
 )
 from paceline.network.listener import Listener
-from paceline.network.mail import PATIENCE, Mail
+from paceline.network.tensor_inbox import PATIENCE, TensorInbox
 from paceline.network.tls import Credentials
 from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.link_session import Peer
+from paceline.system.system_calls import pidfd_kill, pidfd_open
 
 _LOOK_S = 0.1  # how often a waiting proxy checks whether the run is being stopped
 _LAST_WORD_S = 1.0
 _KILLED_S = 1.0  # how long to wait for a killed process to end
 
-_Said = TypeVar("_Said", remote_messages.Ask, remote_messages.Shown)
+_Said = TypeVar("_Said", remote_messages.RpcRequest, remote_messages.WorkerResponse)
 
 
-def next_event(mail: Mail, board: Board) -> Event | None:
+def next_event(inbox: TensorInbox, run_state: RunState) -> Event | None:
     """Returns the next event, or None if none arrives within _LOOK_S. Raises Aborted if the run is being stopped."""
     try:
-        return mail.events.get(timeout=_LOOK_S)
+        return inbox.events.get(timeout=_LOOK_S)
     except queue.Empty:
-        if board.abort:
+        if run_state.abort:
             raise Aborted("the run is being stopped") from None
         return None
 
@@ -76,7 +76,7 @@ def last_word(channel: Channel, reason: str) -> str:
 @contextmanager
 def listening(
     context: Context,
-    door: Door,
+    endpoint: ProxyEndpoints,
     port: int,
     key: JobKey | None,
     types: Any,
@@ -87,15 +87,15 @@ def listening(
     ``sink`` handles messages and the ends of links. ``place`` returns memory for received data. Raises HostError."""
     end = LinkSettings(
         me=Peer(context.rank, "proxy"),
-        job=door.job,
+        job=endpoint.job,
         messages=types,
         sink=sink,
         place=place,
         credentials=None if key is None else Credentials.issue(key),
-        insecure=door.insecure,
+        insecure=endpoint.insecure,
         patience=PATIENCE,
     )
-    listener = Listener(end, door.host, port, shared=True)
+    listener = Listener(end, endpoint.host, port, shared=True)
     try:
         yield
     finally:
@@ -122,10 +122,10 @@ class ProxyConnection:
     """Exchanges messages with remote worker ``context.rank``. Its methods raise WorkersLost when the worker is lost.
     ``name``: what messages to the user call the worker."""
 
-    def __init__(self, context: Context, link: Link, mail: Mail, name: str) -> None:
-        self.link, self.mail, self.rank, self._name = link, mail, context.rank, name
+    def __init__(self, context: Context, link: Link, inbox: TensorInbox, name: str) -> None:
+        self.link, self.inbox, self.rank, self._name = link, inbox, context.rank, name
         self._broken = ""  # why there is no connection at the moment; empty if there is one
-        self._board, self._channel, self._hang_s = context.board, context.channel, context.job.hang_timeout
+        self._run_state, self._channel, self._hang_s = context.run_state, context.channel, context.job.hang_timeout
         self.process = -1  # descriptor (pidfd) of the worker's process, if it is on this host
         self.maps_memory = False  # True if the worker uses the coordinator's memory
 
@@ -136,20 +136,20 @@ class ProxyConnection:
 
     def see_others(self) -> None:
         """Raises WorkersLost if another process has connected as this worker."""
-        while not self.mail.events.empty():
-            if isinstance(self.mail.events.get(), PeerConnected):
+        while not self.inbox.events.empty():
+            if isinstance(self.inbox.events.get(), PeerConnected):
                 raise self.lost("another process has taken its place")
 
-    def next_ask(self) -> remote_messages.Ask:
+    def next_ask(self) -> remote_messages.RpcRequest:
         """Waits for the worker's next call. Raises Aborted."""
-        return self._next(remote_messages.Ask)
+        return self._next(remote_messages.RpcRequest)
 
-    def ask_worker(self, asked: Asked) -> remote_messages.Shown:
+    def ask_worker(self, asked: Asked) -> remote_messages.WorkerResponse:
         """Sends a request to the worker, whose script is blocked in a call, and returns the reply. Raises Aborted, or
         the worker's ConfigError."""
         with self.kept():
             self.link.send(asked)
-        shown = self._next(remote_messages.Shown)
+        shown = self._next(remote_messages.WorkerResponse)
         if shown.failure is not None:
             raise ConfigError(shown.failure.what, why=shown.failure.why, fix=shown.failure.fix)
         return shown
@@ -163,13 +163,13 @@ class ProxyConnection:
             raise self.lost(str(lost)) from None
 
     def flush(self) -> None:
-        with self._board.waiting(AWAITS_ITS_WORKER), self.kept():
+        with self._run_state.waiting(AWAITS_ITS_WORKER), self.kept():
             self.link.flush()
 
     def _next(self, kind: type[_Said]) -> _Said:
-        with self._board.waiting(AWAITS_ITS_WORKER):
+        with self._run_state.waiting(AWAITS_ITS_WORKER):
             while True:
-                event = next_event(self.mail, self._board)
+                event = next_event(self.inbox, self._run_state)
                 if event is not None and event.link is not self.link:
                     if isinstance(event, PeerConnected):  # the worker was restarted: its new process needs a new proxy
                         raise self.lost("another process has taken its place")
@@ -180,11 +180,11 @@ class ProxyConnection:
                     case Received(message=remote_messages.Printed(data=data)):
                         os.write(1, data)  # the proxy's stdout is the worker's log
                     case Received(message=remote_messages.IdleReport(seconds=still_s)):
-                        if still_s >= self._hang_s and self._board.is_awaited(self.rank):
+                        if still_s >= self._hang_s and self._run_state.is_awaited(self.rank):
                             why = f"it made no progress for {still_s:.0f} s while other workers waited for it"
                             raise self.lost(why)
                     case Received(message=remote_messages.Terminated(comes_again=comes_again)):
-                        if comes_again and self._board.misses_one:
+                        if comes_again and self._run_state.has_unreplaced_worker:
                             raise self.lost("the worker is restarted together with another missing worker")
                         self._channel.send(messages.Interrupt(1))
                     case Disconnected(reason=reason):

@@ -19,26 +19,26 @@ import threading
 from contextlib import suppress
 from typing import Any, NoReturn
 
-from paceline.engine.launcher.interrupts import Interrupts
-from paceline.engine.process.signals import heard
+from paceline.core.launcher.interrupts import Interrupts
+from paceline.core.params.average import Vectors
 from paceline.errors import HostError, PacelineError
 from paceline.hosts.allreduce.mirror import expect_values
 from paceline.hosts.links.worker_link import STOPPED
 from paceline.hosts.servers import spec_checks
-from paceline.hosts.servers.server_exchange import ServerExchange
-from paceline.hosts.servers.server_values import send_parameters, send_state
+from paceline.hosts.servers.server_optimizer import ServerOptimizer
+from paceline.hosts.servers.server_sharding import send_parameters, send_state
 from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
 from paceline.network.link import Link
-from paceline.network.link_ends import Event, LinkClosed, LinkEnded, PeerConnected, Received
+from paceline.network.link_events import Event, LinkClosed, LinkEnded, PeerConnected, Received
 from paceline.network.listener import Listener
-from paceline.network.mail import Mail, tensor_end
+from paceline.network.tensor_inbox import TensorInbox, tensor_link_settings
 from paceline.paces import MAX_WORKERS
-from paceline.params.average import Vectors
 from paceline.protocol.hosts import server_ranges
 from paceline.protocol.hosts.link_session import InvalidMessage, Peer
 from paceline.protocol.hosts.remote_messages import RunEnded, TensorPiece
 from paceline.protocol.messages import Failed
+from paceline.system.signals import handle_signals
 
 ROLE = "server"
 _CONNECT_S = 30.0
@@ -67,7 +67,7 @@ def be_server(
 
     try:
         serving = RemoteServer(server, job, address, key)
-        with heard([signal.SIGINT, signal.SIGTERM] if ends_all else [], terminated):
+        with handle_signals([signal.SIGINT, signal.SIGTERM] if ends_all else [], terminated):
             serving.serve()
     except (Stopped, LinkEnded) as stopped:
         sys.stderr.write(f"paceline: server {server} stopped: {stopped}\n")
@@ -84,14 +84,14 @@ class RemoteServer:
     def __init__(self, server: int, job: str, address: tuple[str, int], key: JobKey | None) -> None:
         self._server = server
         self._events: queue.SimpleQueue[Event | PacelineError] = queue.SimpleQueue()
-        self._mails: dict[int, Mail] = {}  # worker -> mailbox for its gradients
-        self._coordinator_mail = Mail(0)
-        self._exchanges: dict[int, ServerExchange] = {}
+        self._inboxes: dict[int, TensorInbox] = {}  # worker -> mailbox for its gradients
+        self._coordinator_inbox = TensorInbox(0)
+        self._dist_optimizers: dict[int, ServerOptimizer] = {}
         self._workers: dict[int, Link] = {}
         self._expecting = threading.Lock()
         self._wants: dict[int, server_ranges.GetValues] = {}  # worker -> its unanswered request for parameters
-        messages, place = server_ranges.FromCoordinator, self._coordinator_mail.place
-        end = tensor_end(Peer(server, ROLE), job, messages, self._hear_coordinator, place, key)
+        messages, place = server_ranges.FromCoordinator, self._coordinator_inbox.get_buffer
+        end = tensor_link_settings(Peer(server, ROLE), job, messages, self._hear_coordinator, place, key)
         self._coordinator = connect(end, address, _CONNECT_S)
         host = self._coordinator.own_address  # this server's address, which workers on all hosts can reach
         self._listener = Listener(
@@ -103,19 +103,22 @@ class RemoteServer:
     # --- called by the links' threads, which must register receive buffers before they read the next message ---
 
     def _place(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
-        mail = self._mails.get(link.peer.rank)
-        return None if mail is None else mail.place(link, message, size_bytes)
+        inbox = self._inboxes.get(link.peer.rank)
+        return None if inbox is None else inbox.get_buffer(link, message, size_bytes)
 
     def _hear_worker(self, event: Event) -> None:
         if isinstance(event, PeerConnected):
             with self._expecting:
                 peer = event.link.peer
-                places = min((exchange.spec.workers for exchange in self._exchanges.values()), default=MAX_WORKERS)
+                places = min(
+                    (dist_optimizer.spec.workers for dist_optimizer in self._dist_optimizers.values()),
+                    default=MAX_WORKERS,
+                )
                 if peer.role != "worker" or peer.rank >= places:
                     raise InvalidMessage(f"{peer} is not one of the {places} workers")
                 self._workers[peer.rank] = event.link
-                for exchange in self._exchanges.values():
-                    exchange.expect(self._mails.setdefault(peer.rank, Mail(0)), peer.rank)
+                for dist_optimizer in self._dist_optimizers.values():
+                    dist_optimizer.expect(self._inboxes.setdefault(peer.rank, TensorInbox(0)), peer.rank)
         self._put(event)
 
     def _hear_coordinator(self, event: Event) -> None:
@@ -135,18 +138,18 @@ class RemoteServer:
     def _attach(self, told: server_ranges.Attach) -> None:
         """Allocates memory for an optimizer. Raises ConfigError or HostError if its description is invalid, or its
         class cannot be imported."""
-        if told.exchange != len(self._exchanges):
-            count = len(self._exchanges)
-            raise HostError(f"the coordinator sent new exchange {told.exchange}; this server has {count}")
-        exchange = ServerExchange(told.exchange, spec_checks.decode(told.spec), self._server, told.codec)
-        expect_values(self._coordinator_mail, exchange.index, exchange.memory, exchange.spec.table)
+        if told.dist_optimizer != len(self._dist_optimizers):
+            count = len(self._dist_optimizers)
+            raise HostError(f"the coordinator sent new exchange {told.dist_optimizer}; this server has {count}")
+        dist_optimizer = ServerOptimizer(told.dist_optimizer, spec_checks.decode(told.spec), self._server, told.codec)
+        expect_values(self._coordinator_inbox, dist_optimizer.index, dist_optimizer.memory, dist_optimizer.spec.table)
         for worker, link in list(self._workers.items()):
-            if worker < exchange.spec.workers:
-                exchange.expect(self._mails.setdefault(worker, Mail(0)), worker)
+            if worker < dist_optimizer.spec.workers:
+                dist_optimizer.expect(self._inboxes.setdefault(worker, TensorInbox(0)), worker)
             else:
                 del self._workers[worker]
-                link.end(f"there are {exchange.spec.workers} workers")
-        self._exchanges[told.exchange] = exchange
+                link.end(f"there are {dist_optimizer.spec.workers} workers")
+        self._dist_optimizers[told.dist_optimizer] = dist_optimizer
 
     def terminated(self) -> None:
         """After a signal, asks all workers to stop after the same step. Any thread may call this method."""
@@ -184,8 +187,8 @@ class RemoteServer:
                 raise event
             case PeerConnected(link=link) if link is not self._coordinator:
                 self._wants.pop(link.peer.rank, None)
-                for exchange in self._exchanges.values():
-                    exchange.forget(link.peer.rank)
+                for dist_optimizer in self._dist_optimizers.values():
+                    dist_optimizer.forget(link.peer.rank)
             case Received(link=link, message=server_ranges.GetValues() as want) if link is self._workers.get(
                 link.peer.rank
             ):
@@ -201,49 +204,51 @@ class RemoteServer:
 
     def _handle_order(self, message: Any) -> None:
         match message:
-            case server_ranges.SetValues(exchange=index, loads=loads):
+            case server_ranges.SetValues(dist_optimizer=index, loads=loads):
                 self._find(index).fill(loads)
                 self._answer_wants()
-            case server_ranges.SyncStep(exchange=index, follow=follow):
-                exchange = self._find(index)
-                exchange.apply_round(message)
+            case server_ranges.SyncStep(dist_optimizer=index, follow=follow):
+                dist_optimizer = self._find(index)
+                dist_optimizer.apply_round(message)
                 for source in follow.sources:
-                    self._send(exchange, source[0], server_ranges.SHARE, follow.number, exchange.memory.params)
+                    self._send(
+                        dist_optimizer, source[0], server_ranges.SHARE, follow.number, dist_optimizer.memory.params
+                    )
                 self._coordinator.send(server_ranges.Stepped(index, follow.number))
-            case server_ranges.Apply(exchange=index, part=part, number=number, workers=workers):
-                exchange = self._find(index)
-                exchange.apply(message)
+            case server_ranges.Apply(dist_optimizer=index, part=part, number=number, workers=workers):
+                dist_optimizer = self._find(index)
+                dist_optimizer.apply(message)
                 for worker in workers:
-                    self._send(exchange, worker, part, number, exchange.memory.slots[worker].copy)
+                    self._send(dist_optimizer, worker, part, number, dist_optimizer.memory.slots[worker].copy)
                 self._coordinator.send(server_ranges.Applied(index, part, number))
-            case server_ranges.Fetch(exchange=index, number=number):
-                exchange = self._find(index)
-                if exchange.loads < 0:
+            case server_ranges.Fetch(dist_optimizer=index, number=number):
+                dist_optimizer = self._find(index)
+                if dist_optimizer.loads < 0:
                     raise HostError(f"the coordinator asked for exchange {index} before it sent the values")
                 parameters, state = server_ranges.fetches(number)
-                for one in exchange.parts.values():
+                for one in dist_optimizer.parts.values():
                     if parameters:
-                        send_parameters(self._coordinator, index, exchange.memory, exchange.spec.table, one)
+                        send_parameters(self._coordinator, index, dist_optimizer.memory, dist_optimizer.spec.table, one)
                     if state:
-                        send_state(self._coordinator, index, exchange.memory, one)
+                        send_state(self._coordinator, index, dist_optimizer.memory, one)
                 # Waits until the parameters have arrived. Once the reply is sent, the next step may overwrite them.
                 self._coordinator.flush()
                 self._coordinator.send(server_ranges.Fetched(index, number))
             case RunEnded(reason=reason):
                 raise Stopped(reason)
 
-    def _find(self, index: int) -> ServerExchange:
-        exchange = self._exchanges.get(index)
-        if exchange is None:
-            raise HostError(f"the coordinator named exchange {index}; this server has {len(self._exchanges)}")
-        return exchange
+    def _find(self, index: int) -> ServerOptimizer:
+        dist_optimizer = self._dist_optimizers.get(index)
+        if dist_optimizer is None:
+            raise HostError(f"the coordinator named exchange {index}; this server has {len(self._dist_optimizers)}")
+        return dist_optimizer
 
-    def _send(self, exchange: ServerExchange, worker: int, part: int, number: int, vectors: Vectors) -> None:
+    def _send(self, dist_optimizer: ServerOptimizer, worker: int, part: int, number: int, vectors: Vectors) -> None:
         link = self._workers.get(worker)
         if link is None:
             return  # the worker has died
         try:
-            exchange.send(link, worker, part, number, vectors)
+            dist_optimizer.send(link, worker, part, number, vectors)
         except LinkEnded:
             self._workers.pop(worker, None)
 
@@ -251,12 +256,12 @@ class RemoteServer:
         """Answers workers' requests for parameters. A request must wait until the server, too, has the checkpoint that
         the worker has loaded."""
         for worker, want in list(self._wants.items()):
-            exchange = self._exchanges.get(want.exchange)
-            if exchange is None or exchange.loads < max(want.loads, 0):
+            dist_optimizer = self._dist_optimizers.get(want.dist_optimizer)
+            if dist_optimizer is None or dist_optimizer.loads < max(want.loads, 0):
                 continue
             del self._wants[worker]
-            memory = exchange.memory
-            vectors = memory.slots[worker].copy if want.again and exchange.spec.parts else memory.params
-            self._send(exchange, worker, server_ranges.WHOLE, want.number, vectors)
+            memory = dist_optimizer.memory
+            vectors = memory.slots[worker].copy if want.again and dist_optimizer.spec.parts else memory.params
+            self._send(dist_optimizer, worker, server_ranges.WHOLE, want.number, vectors)
             with suppress(LinkEnded, KeyError):
                 self._workers[worker].flush()  # blocks until the values have arrived: the next step overwrites them

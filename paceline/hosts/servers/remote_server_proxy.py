@@ -5,7 +5,7 @@ server.
     shared memory: the step is done <-- proxy <--Stepped, Applied-- remote server
 
 This proxy decides when to step, and records which steps are done. The remote server applies the steps, and only it has
-the newest values. The coordinator's memory has older values, until ``Pushing.fetch_values`` updates them.
+the newest values. The coordinator's memory has older values, until ``GradientPusher.fetch_values`` updates them.
 """
 
 from __future__ import annotations
@@ -19,38 +19,38 @@ from typing import Any
 
 import msgspec
 
-from paceline.engine.exchange.server import Served, serve, take
-from paceline.engine.launcher.forked_process import ForkArguments, import_as_workers
-from paceline.engine.process.context import Context
-from paceline.engine.process.program import SERVERS
+from paceline.core.exchange.parameter_server import ServerShard, serve, take
+from paceline.core.launcher.forked_process import ForkArguments, import_as_workers
+from paceline.core.memory.channel import Closed
+from paceline.core.memory.run_state import AWAITS_ITS_WORKER, AWAITS_OTHERS, RunState
+from paceline.core.process.context import Context
+from paceline.core.process.entrypoint import SERVERS
 from paceline.errors import HostError, PacelineError, ServerLost
 from paceline.hosts.allreduce.mirror import expect_values, sources_of
-from paceline.hosts.allreduce.several_hosts import by_host
-from paceline.hosts.links.proxy_door import CAME, WAITS, Door
+from paceline.hosts.allreduce.multi_host_push import by_host
+from paceline.hosts.links.proxy_endpoints import CAME, WAITS, ProxyEndpoints
 from paceline.hosts.links.worker_link_proxy import listening, next_event, reporting_end, tell_starter
 from paceline.hosts.servers.remote_server import ROLE
-from paceline.hosts.servers.server_values import send_parameters, send_state, whole
-from paceline.memory.board import AWAITS_ITS_WORKER, AWAITS_OTHERS, Board
-from paceline.memory.channel import Closed
+from paceline.hosts.servers.server_sharding import send_parameters, send_state, whole
 from paceline.network.job_key import JobKey, job_key
 from paceline.network.link import Link
-from paceline.network.link_ends import Event, LinkClosed, LinkEnded, PeerConnected, Received
-from paceline.network.mail import Mail
+from paceline.network.link_events import Event, LinkClosed, LinkEnded, PeerConnected, Received
+from paceline.network.tensor_inbox import TensorInbox
 from paceline.protocol import messages
 from paceline.protocol.hosts import server_ranges
 from paceline.protocol.hosts.link_session import InvalidMessage
-from paceline.protocol.hosts.mirrors import Follow
-from paceline.protocol.log import STEP, Entry
+from paceline.protocol.hosts.mirror_messages import ApplyStep
+from paceline.protocol.update_log import STEP, Entry
 
 
 def stand_for_server(forked: ForkArguments) -> None:
     context = forked.context
-    door = msgspec.msgpack.decode(forked.setup.roles["server"].told, type=Door)
-    context.board.cores = 0  # no busy-waiting: the workers are other processes, and need the cores
+    endpoint = msgspec.msgpack.decode(forked.setup.roles["server"].told, type=ProxyEndpoints)
+    context.run_state.cores = 0  # no busy-waiting: the workers are other processes, and need the cores
     import_as_workers(forked.setup)
     if server_ranges.is_elsewhere(context.rank, context.job.server_hosts):
         assert forked.payload is not None
-        run_proxy(context, door, forked.payload, None if door.insecure else job_key(os.environ))
+        run_proxy(context, endpoint, forked.payload, None if endpoint.insecure else job_key(os.environ))
     else:
         serve_several_hosts(context)
 
@@ -60,7 +60,7 @@ def serve_several_hosts(context: Context) -> None:
     serve(context, partial(take, sources=by_host))
 
 
-def run_proxy(context: Context, door: Door, report: int, key: JobKey | None) -> None:
+def run_proxy(context: Context, endpoint: ProxyEndpoints, report: int, key: JobKey | None) -> None:
     """Runs the proxy of remote server ``context.rank`` until the run is over. ``report``: a file descriptor, to tell
     the process that starts servers whether the server has connected. Raises ServerLost, HostError, Aborted."""
     rank = context.rank
@@ -68,11 +68,11 @@ def run_proxy(context: Context, door: Door, report: int, key: JobKey | None) -> 
     if address.exists():
         raise _lost(rank, "the server's proxy process on this machine has ended")
     proxy = _Proxy(context)
-    context.board.waits_for = proxy.waits_for
+    context.run_state.waits_for = proxy.waits_for
     types = server_ranges.ToCoordinator
-    with listening(context, door, door.server_ports[rank], key, types, proxy.sink, proxy.place):
+    with listening(context, endpoint, endpoint.server_ports[rank], key, types, proxy.sink, proxy.place):
         tell_starter(report, f"s{rank}", WAITS)
-        link, here = proxy.await_server(door.starter)
+        link, here = proxy.await_server(endpoint.starter)
         tell_starter(report, f"s{rank}", CAME)
         address.parent.mkdir(exist_ok=True)
         unfinished = address.with_suffix(".new")  # renamed when complete, so that readers never see a part of the text
@@ -106,8 +106,8 @@ def _lost(server: int, reason: str) -> ServerLost:
 
 class _Proxy:
     def __init__(self, context: Context) -> None:
-        self._context, self._rank, self._board = context, context.rank, context.board
-        self.mail = Mail(0)  # receives tensors only in memory that was registered for them
+        self._context, self._rank, self._run_state = context, context.rank, context.run_state
+        self.inbox = TensorInbox(0)  # receives tensors only in memory that was registered for them
         self._link: Link | None = None
         self._has_address = False
         self._served: dict[int, _ServedRemotely] = {}
@@ -119,23 +119,23 @@ class _Proxy:
 
     def await_server(self, starter: int) -> tuple[Link, server_ranges.ServerAddress]:
         """Waits until the server has connected. ``starter``: the ID of the process that starts the server."""
-        with self._board.waiting(AWAITS_ITS_WORKER):
+        with self._run_state.waiting(AWAITS_ITS_WORKER):
             while True:
-                match next_event(self.mail, self._board):
+                match next_event(self.inbox, self._run_state):
                     case Received(link=link, message=server_ranges.ServerAddress() as here):
                         return link, here
                     case None if not os.path.exists(f"/proc/{starter}"):
                         raise HostError(f"server {self._rank} did not connect, and what was to start it has ended")
                 self.check()
 
-    def take_exchange(self, message: messages.Memory, descriptors: tuple[int, ...]) -> Served:
+    def take_exchange(self, message: messages.Memory, descriptors: tuple[int, ...]) -> ServerShard:
         served = take(message, descriptors)
         if served.spec.hosts == 1:
             return served  # this optimizer belongs to a ``run.store``, which remote servers do not update
         assert self._link is not None
         index = len(self._served)  # workers use the same index for this optimizer
         made = _ServedRemotely(served, index, message.spec, self._link, self._context, self.check)
-        expect_values(self.mail, index, served.memory, served.spec.table)
+        expect_values(self.inbox, index, served.memory, served.spec.table)
         self._served[index] = made
         return made
 
@@ -153,9 +153,9 @@ class _Proxy:
             case Received(link=link) if link is not self._link:
                 raise InvalidMessage(f"this port is for server {self._rank}, not for {link.peer}")
             case Received(message=server_ranges.Stepped() | server_ranges.Applied() | server_ranges.Fetched() as done):
-                if done.exchange not in self._served:
-                    raise InvalidMessage(f"the server reported exchange {done.exchange}, which it does not have")
-                self._served[done.exchange].done(done)
+                if done.dist_optimizer not in self._served:
+                    raise InvalidMessage(f"the server reported exchange {done.dist_optimizer}, which it does not have")
+                self._served[done.dist_optimizer].done(done)
             case Received(message=server_ranges.Failing(failure=said)):
                 self._failure = said.as_error()
             case Received(message=server_ranges.ServerTerminated()):
@@ -167,21 +167,21 @@ class _Proxy:
                 if self._has_address:
                     raise InvalidMessage("the server has already sent its address")
                 self._has_address = True
-                self.mail.events.put(event)
+                self.inbox.events.put(event)
 
     def place(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
-        return self.mail.place(link, message, size_bytes) if link is self._link else None
+        return self.inbox.get_buffer(link, message, size_bytes) if link is self._link else None
 
 
-class _ServedRemotely(Served):
+class _ServedRemotely(ServerShard):
     """Makes the server at the other end of ``link`` update its part of one optimizer's parameters."""
 
     def __init__(
-        self, beside: Served, index: int, spec: bytes, link: Link, context: Context, check: Callable[[], None]
+        self, beside: ServerShard, index: int, spec: bytes, link: Link, context: Context, check: Callable[[], None]
     ) -> None:
         super().__init__(beside.spec, beside.memory, beside.published_as, beside.stepper, beside.applier)
         rank = context.rank
-        self._index, self._link, self._board, self._rank, self._check = index, link, context.board, rank, check
+        self._index, self._link, self._run_state, self._rank, self._check = index, link, context.run_state, rank, check
         self._range = whole(self.spec, [rank])
         self._parts = server_ranges.parts_of(rank, self.spec.servers, self.spec.parts)
         self._asked_step = 0  # the last synchronous step requested from the server
@@ -212,7 +212,7 @@ class _ServedRemotely(Served):
     def owes_first(self) -> bool:
         """True if the server must get a loaded checkpoint, or send its values, before the next step."""
         self._check()
-        if self._board.published < self.published_as:
+        if self._run_state.published < self.published_as:
             return False
         return self.memory.loads[0] > self._loads or self.memory.fetched[0] > self._wanted
 
@@ -229,13 +229,13 @@ class _ServedRemotely(Served):
                 self._wanted = self.memory.fetched[0]
                 self._link.send(server_ranges.Fetch(self._index, self._wanted))
 
-    def serve_round(self, board: Board, number: int, contributors: tuple[int, ...], rank: int) -> None:
+    def serve_round(self, run_state: RunState, number: int, contributors: tuple[int, ...], rank: int) -> None:
         slots = self.memory.slots
         sources, settings = sources_of(slots, number, contributors), slots[contributors[0]].settings
         self._asked_step = number
-        self._ask(server_ranges.SyncStep, Follow(number, self.memory.loads[0], sources, settings))
+        self._ask(server_ranges.SyncStep, ApplyStep(number, self.memory.loads[0], sources, settings))
 
-    def apply(self, board: Board, part: int, entry: Entry, rank: int) -> None:
+    def apply(self, run_state: RunState, part: int, entry: Entry, rank: int) -> None:
         slots, pushed = self.memory.slots, self.memory.pushed
         steps = entry.members if entry.kind == STEP else ()
         members = [(w, pushed[w], slots[w].weight(pushed[w]), bytes(slots[w].mask)) for w in steps]
@@ -275,4 +275,4 @@ class _ServedRemotely(Served):
                 memory.tell_word(memory.fetched, 1 + self._rank, number)
             case _:
                 raise InvalidMessage(f"the server sent {what} without being asked")
-        self._board.ring(member)
+        self._run_state.notify(member)

@@ -15,26 +15,26 @@ from typing import Any
 
 import torch
 
-from paceline.codecs.codec import Codec
+from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec
+from paceline.core.memory.worker_slot import Slot
+from paceline.core.params.average import Vectors
 from paceline.errors import HostError
-from paceline.hosts.allreduce.coded_values import WorkersEnd
-from paceline.hosts.allreduce.early_buckets import Bucket, buckets
-from paceline.hosts.allreduce.table_parts import rows_of
+from paceline.hosts.allreduce.compressed_push_pull import WorkerCompressor
+from paceline.hosts.allreduce.gradient_buckets import Bucket, buckets
+from paceline.hosts.allreduce.sparse_allgather import rows_of
+from paceline.hosts.codecs.codec import Codec
 from paceline.hosts.servers.remote_server import ROLE
-from paceline.hosts.servers.server_values import parts, whole
-from paceline.memory.slots import ExchangeMemory, Spec
-from paceline.memory.worker_slot import Slot
+from paceline.hosts.servers.server_sharding import parts, whole
 from paceline.network.connect import connect
 from paceline.network.link import Link
-from paceline.network.link_ends import Event, LinkClosed, LinkEnded, Received
-from paceline.network.mail import Mail, send, send_range
-from paceline.params.average import Vectors
+from paceline.network.link_events import Event, LinkClosed, LinkEnded, Received
+from paceline.network.tensor_inbox import TensorInbox, send, send_range
 from paceline.protocol.hosts import remote_messages, server_ranges
 from paceline.protocol.hosts.link_session import InvalidMessage
 
 _CONNECT_S = 30.0
-_MOST_AHEAD = 2**10  # the most steps that a server can be ahead of this worker
-_MOST_KEPT = 2**16  # size limit of the dicts and lists that servers' messages fill; exceeding it is an error
+_MAX_AHEAD = 2**10  # the most steps that a server can be ahead of this worker
+_MAX_KEPT = 2**16  # size limit of the dicts and lists that servers' messages fill; exceeding it is an error
 
 
 class ServerLinks:
@@ -43,7 +43,7 @@ class ServerLinks:
 
     def __init__(self, coordinator: Link, addresses: Mapping[int, tuple[str, int]]) -> None:
         self._changed = threading.Condition()
-        self.mails: dict[int, Mail] = {server: Mail() for server in addresses}
+        self.inboxes: dict[int, TensorInbox] = {server: TensorInbox() for server in addresses}
         # (server, optimizer, part) -> callback that decompresses a parameter delta and adds it to the parameters
         self.add: dict[tuple[int, int, int], Callable[[], None]] = {}
         self._came: dict[tuple[int, int, int], int] = {}  # (server, optimizer, part) -> step of the newest parameters
@@ -90,11 +90,11 @@ class ServerLinks:
                 if self._lost is not None:
                     raise LinkEnded(self._lost)
                 self._changed.wait()
-            if any(self._came[key] > number + _MOST_AHEAD for key in awaited):
+            if any(self._came[key] > number + _MAX_AHEAD for key in awaited):
                 there = [self._came[key] for key in awaited]
                 raise HostError(f"servers report rounds {there}, but this worker is in round {number}")
-            mine = [come for come in self._tables if come[1].exchange == index]
-            self._tables = [come for come in self._tables if come[1].exchange != index]
+            mine = [come for come in self._tables if come[1].dist_optimizer == index]
+            self._tables = [come for come in self._tables if come[1].dist_optimizer != index]
         return mine
 
     # --- called by the links' threads ---
@@ -103,13 +103,13 @@ class ServerLinks:
         match event:
             case Received(link=link, message=server_ranges.Newest() as come):
                 if come.coded:
-                    add = self.add.get((link.peer.rank, come.exchange, come.part))
+                    add = self.add.get((link.peer.rank, come.dist_optimizer, come.part))
                     if add is None:
                         raise InvalidMessage(f"{link.peer} sent compressed parameters, but this run has no codec")
                     add()
                 with self._changed:
-                    self._came[link.peer.rank, come.exchange, come.part] = come.number
-                    if max(len(self._came), len(self._tables), len(come.tables)) > _MOST_KEPT:
+                    self._came[link.peer.rank, come.dist_optimizer, come.part] = come.number
+                    if max(len(self._came), len(self._tables), len(come.tables)) > _MAX_KEPT:
                         raise InvalidMessage(f"{link.peer} sent more parts than there are")
                     if come.tables:
                         self._tables.append((link.peer.rank, come))
@@ -120,32 +120,32 @@ class ServerLinks:
                     self._changed.notify_all()
 
     def _place(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
-        mail = self.mails.get(link.peer.rank)
-        return None if mail is None else mail.place(link, message, size_bytes)
+        inbox = self.inboxes.get(link.peer.rank)
+        return None if inbox is None else inbox.get_buffer(link, message, size_bytes)
 
 
-class Spread:
+class ShardedPushPull:
     """Sends a worker's gradients of optimizer ``index`` to the parameter servers that use them, and receives the new
     parameters."""
 
-    def __init__(self, index: int, spec: Spec, links: ServerLinks) -> None:
+    def __init__(self, index: int, spec: OptimizerSpec, links: ServerLinks) -> None:
         self._index, self._spec, self._links = index, spec, links
         self.beside = whole(spec, [server for server in range(spec.servers) if server not in links.by_server])
         self._ranges = {server: whole(spec, [server]) for server in links.by_server}
         self._parts = {server: list(parts(spec, server)) for server in links.by_server}
         # server -> a gradient compressor for each of its parameter ranges
-        self._coded: dict[int, list[WorkersEnd]] = {server: [] for server in links.by_server}
+        self._coded: dict[int, list[WorkerCompressor]] = {server: [] for server in links.by_server}
 
-    def expect(self, memory: ExchangeMemory, codec: Codec | None) -> None:
+    def expect(self, memory: OptimizerMemory, codec: Codec | None) -> None:
         """Prepares to receive the servers' new parameters in ``memory``."""
         table = self._spec.table
         for server in self._ranges:
-            mail, flush = self._links.mails[server], self._links.by_server[server].flush
+            inbox, flush = self._links.inboxes[server], self._links.by_server[server].flush
             for vector in table.dense_sizes:
-                mail.expect(f"parameters/{self._index}/{vector}", memory.params[vector])
+                inbox.expect(f"parameters/{self._index}/{vector}", memory.params[vector])
             if codec is not None:
                 for part, one in parts(self._spec, server).items():
-                    end = WorkersEnd(codec, one.cut(buckets(table)), f"{self._index}/{part}", mail, flush)
+                    end = WorkerCompressor(codec, one.cut(buckets(table)), f"{self._index}/{part}", inbox, flush)
                     self._links.add[server, self._index, part] = partial(end.add_differences, memory.params)
                     self._coded[server].append(end)
 
@@ -200,13 +200,13 @@ class Spread:
                 self._index, {server: [server_ranges.WHOLE] for server in self._ranges}, number
             )
         for server, newest in come:
-            mail = self._links.mails[server]
+            inbox = self._links.inboxes[server]
             for param in newest.tables:
-                numbers = mail.take(f"numbers/{self._index}/{newest.part}/{param}", torch.int64)
+                numbers = inbox.take(f"numbers/{self._index}/{newest.part}/{param}", torch.int64)
                 if not len(numbers) or len(self._ranges[server].rows_in(param, numbers)) < len(numbers):
                     raise HostError(f"server {server} sent rows of parameter {param} that belong to another server")
                 table = shared(param)
                 shape = (len(numbers), table.shape[1])
-                rows = mail.take(f"rows/{self._index}/{newest.part}/{param}", table.dtype, shape)
+                rows = inbox.take(f"rows/{self._index}/{newest.part}/{param}", table.dtype, shape)
                 with torch.no_grad():
                     table[numbers] = rows

@@ -9,23 +9,23 @@ from torch import optim
 
 from paceline.config import MAX_BATCHES_PER_STEP, MAX_COMPENSATION
 from paceline.config_values import MAX_SERVERS
+from paceline.core.memory.optimizer_memory import OptimizerSpec
+from paceline.core.params import optimizers
+from paceline.core.params.flat_layout import DTYPES, FlatLayout
+from paceline.core.params.optimizers import StateItem
 from paceline.errors import ConfigError
 from paceline.hosts.links.rebuild_optimizer import check
-from paceline.memory.slots import Spec
-from paceline.network.mail import MOST_BYTES
+from paceline.network.tensor_inbox import MAX_BYTES
 from paceline.paces import MAX_WORKERS
-from paceline.params import optimizers
-from paceline.params.optimizers import StateItem
-from paceline.params.table import DTYPES, TensorTable
 from paceline.protocol.partition import padded
 
-_MOST_SETTINGS_BYTES = 2**24
+_MAX_SETTINGS_BYTES = 2**24
 
 
-def decode(data: bytes) -> Spec:
+def decode(data: bytes) -> OptimizerSpec:
     """Decodes the description of an optimizer. Raises ConfigError if the description is invalid."""
     try:
-        spec = msgspec.msgpack.decode(data, type=Spec)
+        spec = msgspec.msgpack.decode(data, type=OptimizerSpec)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ConfigError(f"received an invalid description of an optimizer: {error}") from None
     mistake = _mistaken_count(spec) or _mistaken_table(spec.table, len(optimizers.decode(spec.settings)))
@@ -37,7 +37,7 @@ def decode(data: bytes) -> Spec:
     return spec
 
 
-def _mistaken_count(spec: Spec) -> str | None:
+def _mistaken_count(spec: OptimizerSpec) -> str | None:
     for what, count, least, most in (
         ("workers", spec.workers, 1, MAX_WORKERS),
         ("servers", spec.servers, 0, MAX_SERVERS),
@@ -45,14 +45,14 @@ def _mistaken_count(spec: Spec) -> str | None:
         ("shares", spec.shares, 0, 2**16),
         ("batches", spec.batches, 0, MAX_BATCHES_PER_STEP),
         ("hosts", spec.hosts, 1, MAX_SERVERS),
-        ("bytes of settings", spec.settings_bytes, len(spec.settings), _MOST_SETTINGS_BYTES),
+        ("bytes of settings", spec.settings_bytes, len(spec.settings), _MAX_SETTINGS_BYTES),
     ):
         if not least <= count <= most:
             return f"{count} {what}, not {least} to {most}"
     return None if 0 <= spec.compensate <= MAX_COMPENSATION else f"compensation of {spec.compensate}"
 
 
-def _mistaken_table(table: TensorTable, groups: int) -> str | None:
+def _mistaken_table(table: FlatLayout, groups: int) -> str | None:
     check(table.entries)
     sizes: dict[str, int] = {}
     for entry in table.entries:
@@ -67,12 +67,12 @@ def _mistaken_table(table: TensorTable, groups: int) -> str | None:
     return None if sizes == table.sizes else f"vectors of {table.sizes} values, which are of {sizes}"
 
 
-def _mistaken_state(item: StateItem, table: TensorTable) -> str | None:
+def _mistaken_state(item: StateItem, table: FlatLayout) -> str | None:
     if item.dtype not in DTYPES or not 0 <= item.param < len(table.entries) or min(item.shape, default=0) < 0:
         return f"state {item}"
     fits = {
         "like": item.shape == table.entries[item.param].shape,
-        "tensor": math.prod(item.shape) * DTYPES[item.dtype].itemsize <= MOST_BYTES,
+        "tensor": math.prod(item.shape) * DTYPES[item.dtype].itemsize <= MAX_BYTES,
         "int": not item.shape,
         "float": not item.shape,
     }

@@ -190,7 +190,7 @@ def retry_in_s(attempt: int, fraction: float) -> float:
     return 0.0 if attempt <= 1 else longest_s * (0.5 + fraction / 2)
 
 
-# --- the handshake on a new connection; ``network/greeting.py`` has its byte format ---
+# --- the handshake on a new connection; ``network/handshake.py`` has its byte format ---
 
 
 class Peer(msgspec.Struct, frozen=True):
@@ -226,12 +226,12 @@ class Refused(msgspec.Struct, frozen=True, tag_field="t", tag=3, array_like=True
     reason: str
 
 
-Greeting = Hello | Welcome | Refused
+Handshake = Hello | Welcome | Refused
 SESSION_BYTES = 16
 _MAX_NAME = 64
 
 
-def mistaken(hello: Hello) -> str | None:
+def validate_hello(hello: Hello) -> str | None:
     """Returns what is invalid in ``hello``, or None."""
     if len(hello.session) != SESSION_BYTES:
         return f"a session has {len(hello.session)} bytes; it must have {SESSION_BYTES}"

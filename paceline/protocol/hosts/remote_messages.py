@@ -1,7 +1,7 @@
 """Messages between a remote worker and its proxy on the coordinator's host. A tag is never reused.
 
-The worker makes a call (``calls.py``), the proxy runs it and answers, one call at a time. Tensors are sent in pieces,
-before the message that they belong to.
+The worker makes a call (``rpc_methods.py``), the proxy runs it and answers, one call at a time. Tensors are sent in
+pieces, before the message that they belong to.
 """
 
 from __future__ import annotations
@@ -14,10 +14,18 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import msgspec
 
 from paceline.protocol.applied_steps import RecentSteps
-from paceline.protocol.deals import Deal
-from paceline.protocol.hosts.calls import CALLS, NOTES, Call
-from paceline.protocol.hosts.mirrors import Brought, Close, Follow, RemoteMessage, SendAverage, SendOwn, Took
+from paceline.protocol.hosts.mirror_messages import (
+    ApplyStep,
+    CommitStep,
+    ParametersSent,
+    RemoteMessage,
+    SendAverage,
+    SendOwn,
+    StepApplied,
+)
+from paceline.protocol.hosts.rpc_methods import CALLS, NOTES, Call
 from paceline.protocol.messages import Failed, Number
+from paceline.protocol.sharding import ShardAssignment
 
 if TYPE_CHECKING:
     Note: TypeAlias = Call
@@ -43,7 +51,7 @@ class EnclosedTensor(msgspec.Struct, frozen=True, array_like=True):
     data: bytes
 
 
-class Letter(RemoteMessage, frozen=True, tag=73):
+class CoalescedTensors(RemoteMessage, frozen=True, tag=73):
     """Several small tensors in one message."""
 
     enclosed: list[EnclosedTensor]
@@ -52,24 +60,24 @@ class Letter(RemoteMessage, frozen=True, tag=73):
 # Requests from the proxy to its remote worker, which handles them while it waits for the answer to a call.
 
 
-class Show(RemoteMessage, frozen=True, tag=60):
+class GetScriptState(RemoteMessage, frozen=True, tag=60):
     """Requests the state of objects in the worker's script, such as learning rate schedulers. Answer: Shown."""
 
     random: bool = False  # include the states of random number generators
 
 
-class Keep(RemoteMessage, frozen=True, tag=61):
+class SetScriptState(RemoteMessage, frozen=True, tag=61):
     """Replaces the state of objects in the worker's script, such as learning rate schedulers. Answer: Shown."""
 
     kept: Any
     random: bool = False  # include the states of random number generators
 
 
-class Fill(RemoteMessage, frozen=True, tag=69):
+class GetInitialParameters(RemoteMessage, frozen=True, tag=69):
     """Asks a worker for its parameters, which become all workers' initial ones. Answer: Shown, with optimizer state."""
 
 
-class Where(RemoteMessage, frozen=True, tag=56):
+class GetCallSite(RemoteMessage, frozen=True, tag=56):
     """Requests the line of the script at which the worker waits. Answer: Shown."""
 
 
@@ -100,14 +108,14 @@ class FinalWeights(msgspec.Struct, frozen=True, array_like=True):
     notes: dict[str, str]
 
 
-class Shown(RemoteMessage, frozen=True, tag=62):
+class WorkerResponse(RemoteMessage, frozen=True, tag=62):
     """A remote worker's answer to a request of its proxy. ``kept``: the result. ``failure``: the error, if any."""
 
     kept: Any = None
     failure: Failed | None = None
 
 
-class Ask(RemoteMessage, frozen=True, tag=2):
+class RpcRequest(RemoteMessage, frozen=True, tag=2):
     """A remote worker's call to its proxy. ``notes``: earlier calls that need no answer, and run first. ``enclosed``:
     small tensors that the calls need. Answer: Answer, or RunEnded."""
 
@@ -139,11 +147,11 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
     # the changed rows were sent.
     fresh: dict[int, list[int]] = {}
     buffers: bool = False  # averaged buffers, such as those of BatchNorm, were sent
-    follow: dict[int, Follow] = {}  # optimizer -> instructions to apply a step to this host's copy of its parameters
+    follow: dict[int, ApplyStep] = {}  # optimizer -> instructions to apply a step to this host's copy of its parameters
     # Optimizer -> which version of its parameters the coordinator has sent to this host.
-    brought: dict[int, Brought] = {}
+    brought: dict[int, ParametersSent] = {}
     apart: list[int] = []  # optimizers whose parameters this host's workers must no longer share
-    deals: list[Deal | None] = []  # this worker's share of each loader's batches
+    shardings: list[ShardAssignment | None] = []  # this worker's share of each loader's batches
     workers: int = 0  # how many workers the run should have
     first: bool = False  # True if this is worker 0, or if all workers with a lower rank have died and are not replaced
     joined: bool = True  # False while gradients of this newly added worker are not used yet
@@ -160,7 +168,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
     discards: int = 0  # rises when a restarted script's changes to its parameters must be overwritten
 
 
-class Answer(RemoteMessage, frozen=True, tag=3):
+class RpcResponse(RemoteMessage, frozen=True, tag=3):
     """The call has returned ``value``, or raises ``failure`` in the script."""
 
     status: Status
@@ -189,8 +197,18 @@ class Terminated(RemoteMessage, frozen=True, tag=68):
     comes_again: bool
 
 
-FromWorker: TypeAlias = Ask | Took | Shown | Printed | IdleReport | Terminated
+FromWorker: TypeAlias = RpcRequest | StepApplied | WorkerResponse | Printed | IdleReport | Terminated
 FromProxy: TypeAlias = (
-    Answer | RunEnded | Show | Keep | KeepServedRows | Fill | Final | Where | SendAverage | SendOwn | Close
+    RpcResponse
+    | RunEnded
+    | GetScriptState
+    | SetScriptState
+    | KeepServedRows
+    | GetInitialParameters
+    | Final
+    | GetCallSite
+    | SendAverage
+    | SendOwn
+    | CommitStep
 )
-Any_: TypeAlias = TensorPiece | Letter | FromWorker | FromProxy
+Any_: TypeAlias = TensorPiece | CoalescedTensors | FromWorker | FromProxy

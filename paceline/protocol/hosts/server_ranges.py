@@ -16,7 +16,7 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
-from paceline.protocol.hosts.mirrors import Follow, OfExchange, RemoteMessage, mistaken
+from paceline.protocol.hosts.mirror_messages import ApplyStep, OptimizerMessage, RemoteMessage, mistaken
 from paceline.protocol.hosts.remote_messages import RunEnded, TensorPiece
 from paceline.protocol.messages import Failed, Number
 
@@ -54,26 +54,26 @@ def fetches(word: int) -> tuple[bool, bool]:
 # Messages from the coordinator to a server. Tensors are sent before the message that they belong to.
 
 
-class Attach(OfExchange, frozen=True, tag=80):
+class Attach(OptimizerMessage, frozen=True, tag=80):
     """Describes an optimizer that the script has wrapped."""
 
     spec: bytes
     codec: str = "none"  # name of the compression for tensors between the server and the workers
 
 
-class SetValues(OfExchange, frozen=True, tag=81):
+class SetValues(OptimizerMessage, frozen=True, tag=81):
     """The coordinator has sent the server new values of the server's parameters and optimizer state."""
 
     loads: Number  # how many checkpoints the run has loaded
 
 
-class SyncStep(OfExchange, frozen=True, tag=82):
+class SyncStep(OptimizerMessage, frozen=True, tag=82):
     """Makes the server apply a synchronous step. The server has received the gradients before. Answer: Stepped."""
 
-    follow: Follow
+    follow: ApplyStep
 
 
-class Apply(OfExchange, frozen=True, tag=83):
+class Apply(OptimizerMessage, frozen=True, tag=83):
     """Makes the server apply an asynchronous step, log entry ``number``, to shard ``part`` of the parameters."""
 
     part: _Part
@@ -85,7 +85,7 @@ class Apply(OfExchange, frozen=True, tag=83):
     settings: bytes  # hyper-parameters for this step, from the first worker in ``members``
 
 
-class Fetch(OfExchange, frozen=True, tag=84):
+class Fetch(OptimizerMessage, frozen=True, tag=84):
     """Asks a server for its parameters or optimizer state, while no optimizer step runs. Answer: Fetched."""
 
     number: Number  # encodes which values are requested; ``fetches`` decodes it
@@ -101,20 +101,20 @@ class ServerAddress(RemoteMessage, frozen=True, tag=90):
     port: _Port
 
 
-class Stepped(OfExchange, frozen=True, tag=91):
+class Stepped(OptimizerMessage, frozen=True, tag=91):
     """The server has applied the step, and has sent new parameters to the workers that contributed."""
 
     number: Number
 
 
-class Applied(OfExchange, frozen=True, tag=92):
+class Applied(OptimizerMessage, frozen=True, tag=92):
     """The server has applied an asynchronous step to shard ``part``, and has sent the workers the new parameters."""
 
     part: _Part
     number: Number
 
 
-class Fetched(OfExchange, frozen=True, tag=93):
+class Fetched(OptimizerMessage, frozen=True, tag=93):
     """The server has sent the requested values."""
 
     number: Number
@@ -133,7 +133,7 @@ class ServerTerminated(RemoteMessage, frozen=True, tag=97):
 # Messages between a worker and a server.
 
 
-class GetValues(OfExchange, frozen=True, tag=95):
+class GetValues(OptimizerMessage, frozen=True, tag=95):
     """A worker asks a server for all parameters that the server has. Answer: Newest."""
 
     number: Number
@@ -141,7 +141,7 @@ class GetValues(OfExchange, frozen=True, tag=95):
     again: bool = False  # the worker has values from lossy compression, and now needs the exact values
 
 
-class Newest(OfExchange, frozen=True, tag=96):
+class Newest(OptimizerMessage, frozen=True, tag=96):
     """The server has sent the worker new values for ``part`` of the parameters."""
 
     part: _Part

@@ -15,8 +15,8 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.config import CODECS, Job
-from paceline.engine.exchange.spec import describe
-from paceline.hosts.allreduce import early_buckets, gradient_parts, reducers
+from paceline.core.exchange.spec import describe
+from paceline.hosts.allreduce import dense_buffers, gradient_buckets, reducers
 from paceline.paces import Async, Bounded, Local, Quorum
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.host_traffic import Seen
@@ -33,9 +33,9 @@ NAMES = [name for name in CODECS if name != "none"]
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes shares, buckets and early gradients small, so that the model counts as large."""
     monkeypatch.setattr(reducers, "FOR_ALL_BYTES", 0)
-    monkeypatch.setattr(early_buckets, "BUCKET_BYTES", 256)
-    monkeypatch.setattr(early_buckets, "LEAST_BYTES", 0)
-    monkeypatch.setattr(gradient_parts, "SHARE_BYTES", 512)
+    monkeypatch.setattr(gradient_buckets, "BUCKET_BYTES", 256)
+    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
+    monkeypatch.setattr(dense_buffers, "SHARE_BYTES", 512)
 
 
 @pytest.mark.slow
@@ -169,13 +169,13 @@ def test_what_is_clipped_is_what_has_come(options: dict[str, Any]) -> None:
 def test_what_is_told_of_together_is_encoded_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker that no longer averages in shares continues with the larger buckets, and the coordinator takes the
     smaller ones."""
-    monkeypatch.setattr(early_buckets, "BUCKET_BYTES", 100 * 4)
+    monkeypatch.setattr(gradient_buckets, "BUCKET_BYTES", 100 * 4)
     optimizer = optim.SGD([nn.Parameter(torch.zeros(size)) for size in (60, 30, 70, 90, 20, 250, 40, 80)])
     job = Job(name="test", workers=3)
     spec, _ = describe(optimizer, {}, set(), job, job.pace)
-    each = early_buckets.buckets(spec.table)
+    each = gradient_buckets.buckets(spec.table)
     for count in (2, 3, 4):
-        large = early_buckets.joined(each, count)
+        large = gradient_buckets.joined(each, count)
         assert len(large) < len(each)
         assert large[-1] == each[-1]  # whose way nothing hides
         assert sorted(param for bucket in large for param in bucket.params) == list(range(8))

@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import nn, optim
 
-from paceline.memory import segment
-from paceline.memory.board import Board
-from paceline.network import mail
+from paceline.core.memory.run_state import RunState
+from paceline.network import tensor_inbox
 from paceline.paces import parse_pace
+from paceline.system import segment
 from tests.support.jobs import driver
 from tests.support.jobs.driver import run_job
 
@@ -23,27 +23,27 @@ places = pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Returns the names of all arrays that are sent over links."""
     names: list[str] = []
-    send_range = mail.send_range
+    send_range = tensor_inbox.send_range
 
     def spy(link: Any, what: str, *rest: Any) -> int:
         names.append(what)
         return send_range(link, what, *rest)
 
-    monkeypatch.setattr(mail, "send_range", spy)
+    monkeypatch.setattr(tensor_inbox, "send_range", spy)
     return names
 
 
 @pytest.fixture
 def without_first(monkeypatch: pytest.MonkeyPatch) -> None:
     """Gives up worker 0 before the others share anything."""
-    create = Board.create
+    create = RunState.create
 
     def create_without(*counts: Any, **places: Any) -> int:
         fd = create(*counts, **places)
-        Board(segment.attach(fd)).given_up[0] = 1
+        RunState(segment.attach(fd)).given_up[0] = 1
         return fd
 
-    monkeypatch.setattr(driver.Board, "create", create_without)
+    monkeypatch.setattr(driver.RunState, "create", create_without)
 
 
 def share(run: Any) -> list[float]:

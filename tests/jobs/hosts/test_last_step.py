@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import torch
 
-from paceline.engine.checkpoint.checkpoints import Checkpoints
-from paceline.engine.process.file_snapshot import FileSnapshot
-from paceline.hosts.last_step import LastStep
+from paceline.core.checkpoint.checkpoints import Checkpoints
+from paceline.core.process.file_snapshot import FileSnapshot
+from paceline.hosts.remote.standby_checkpoint import StandbyCheckpointer
 from tests.support.jobs.driver import run_job
 
 STEPS = 3
@@ -22,13 +22,13 @@ STEPS = 3
 @pytest.mark.parametrize("reads", ["a loader", "no loader", "a list of a loader's batches"])
 def test_kept_values_are_those_of_the_last_step(reads: str, tmp_path: Path) -> None:
     """Worker 0 stands for the lost machine: it does not take the step in which the standby's worker waits."""
-    seats, is_in_next = dict[int, Any](), Event()
+    runtimes, is_in_next = dict[int, Any](), Event()
     mine, its = socket.socketpair()
 
     def body(run: Any) -> None:
-        seat = seats[run.rank] = run.worker.seat
+        runtime = runtimes[run.rank] = run.worker.runtime
         if run.rank == 1:
-            seat.last_step = LastStep(seat, its, FileSnapshot())
+            runtime.last_step = StandbyCheckpointer(runtime, its, FileSnapshot())
         weight, kept = torch.nn.Parameter(torch.zeros(2)), run.keep(steps=0)
         optimizer = run.wrap(torch.optim.SGD([weight], lr=0.1))
         batches: Any = torch.ones(STEPS + 2, 2)
@@ -42,9 +42,9 @@ def test_kept_values_are_those_of_the_last_step(reads: str, tmp_path: Path) -> N
                 is_in_next.set()
             elif step == STEPS:
                 is_in_next.wait()
-                while not seats[1].line.awaits:
+                while not runtimes[1].line.awaits:
                     pass
-                seats[1].last_step.write(tmp_path)
+                runtimes[1].last_step.write(tmp_path)
                 saved = Checkpoints(tmp_path).load()
                 assert (saved.step, saved.documents["worker-0"]["values"]) == (STEPS, {"steps": STEPS})
             optimizer.step()

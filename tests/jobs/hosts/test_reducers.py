@@ -12,10 +12,10 @@ import torch
 from torch import nn, optim
 
 from paceline.errors import ConfigError
-from paceline.hosts.allreduce import early_buckets, gradient_parts, peers, reducers
-from paceline.hosts.remote_host import RemoteHost
-from paceline.hosts.remote_values_proxy import ProxyExchange
-from paceline.protocol.hosts import reducer_shares
+from paceline.hosts.allreduce import dense_buffers, gradient_buckets, peers, reducers
+from paceline.hosts.proxy.remote_parameters_proxy import ProxyOptimizer
+from paceline.hosts.remote.host_aggregation import RemoteHost
+from paceline.protocol.hosts import reduce_scatter
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.host_traffic import Seen, both, kinds_in
 from tests.support.jobs.host_traffic import averaging as averaging
@@ -56,13 +56,13 @@ def test_what_several_workers_of_a_host_bring_is_averaged_there_first(places: tu
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", ONE_OF_THEM)
-@pytest.mark.parametrize("bytes_", [(64, 128), (early_buckets.BUCKET_BYTES, gradient_parts.SHARE_BYTES)])
+@pytest.mark.parametrize("bytes_", [(64, 128), (gradient_buckets.BUCKET_BYTES, dense_buffers.SHARE_BYTES)])
 def test_passes_may_be_uneven_and_gradients_missing_or_changed(
     places: tuple[str, ...], bytes_: tuple[int, int], monkeypatch: pytest.MonkeyPatch, seen: Seen
 ) -> None:
-    monkeypatch.setattr(early_buckets, "BUCKET_BYTES", bytes_[0])
-    monkeypatch.setattr(early_buckets, "LEAST_BYTES", 0)
-    monkeypatch.setattr(gradient_parts, "SHARE_BYTES", bytes_[1])
+    monkeypatch.setattr(gradient_buckets, "BUCKET_BYTES", bytes_[0])
+    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
+    monkeypatch.setattr(dense_buffers, "SHARE_BYTES", bytes_[1])
     apart, one = both(several, places)
     assert apart == pytest.approx(one, rel=1e-12, abs=1e-12)
     assert seen.as_one
@@ -225,7 +225,7 @@ def test_a_link_that_ends_between_two_of_them_makes_it_a_star(
 
     monkeypatch.setattr(reducers, "FOR_ALL_BYTES", 0 if kind.startswith("Average") else 2**15)
     monkeypatch.setattr(peers.Peers, "send", send_or_end)
-    monkeypatch.setattr(reducer_shares, "_GRAIN", 1)
+    monkeypatch.setattr(reduce_scatter, "_GRAIN", 1)
     apart, one = both(lambda run: train(run, MAKES["adam"]), PLACES["3"])
     assert apart == pytest.approx(one, rel=1e-12, abs=1e-12)
     assert seen.as_one
@@ -238,7 +238,7 @@ def test_a_worker_that_ends_first_is_not_taken_for_lost(monkeypatch: pytest.Monk
 
     def look(self: Any, one: Any, *, is_over: bool) -> None:
         nonlocal looks
-        if one.is_in_crew and self._rank == 1:
+        if one.is_in_server_group and self._rank == 1:
             looks += 1
             assert looks < steps or has_left.wait(20)
         check(self, one, is_over=is_over)
@@ -296,7 +296,7 @@ def test_hosts_exchange_through_coordinator_if_one_cannot_be_reached(
 
 def test_gradients_count_if_the_hosts_stop_averaging_before_the_first_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """Worker 0 hears that another host is not in the average just before it maps the coordinator's memory."""
-    is_whole = ProxyExchange.is_whole.fget
-    monkeypatch.setattr(ProxyExchange, "is_whole", property(lambda self: None if is_whole(self) is None else False))
+    is_whole = ProxyOptimizer.is_whole.fget
+    monkeypatch.setattr(ProxyOptimizer, "is_whole", property(lambda self: None if is_whole(self) is None else False))
     apart, one = both(lambda run: train(run, MAKES["adam"]), PLACES["3"])
     assert apart == pytest.approx(one, rel=1e-12, abs=1e-12)

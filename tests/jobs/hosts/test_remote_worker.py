@@ -11,13 +11,13 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
+from paceline.core.params.flat_layout import tabulate
 from paceline.errors import ConfigError
-from paceline.hosts.allreduce import early_buckets
+from paceline.hosts.allreduce import gradient_buckets
 from paceline.network import wire
-from paceline.params.table import tabulate
 from paceline.protocol import messages
 from paceline.protocol.coordinator import Coordinator
-from paceline.protocol.effects import MessageCame
+from paceline.protocol.effects import MessageReceived
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.remote_training import (
     EPOCHS,
@@ -55,7 +55,7 @@ def test_workers_away_from_servers_send_gradients_while_backward_goes_on(hosts: 
     """This includes workers that are all on one host, which is not the coordinator's."""
 
     def tells(run: Any) -> tuple[list[float], bool]:
-        return train(run, MAKES["adam"]), run.worker.exchanges[0].early is not None
+        return train(run, MAKES["adam"]), run.worker.dist_optimizers[0].early is not None
 
     apart = run_job(tells, elsewhere=True, hosts=hosts, servers=2, engine="torchrun", servers_apart=True)
     here = run_job(lambda run: train(run, MAKES["adam"]), elsewhere=False, servers=2)
@@ -77,22 +77,22 @@ def test_so_they_are_with_batch_norm_and_with_clipping(how: dict[str, bool], hos
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
-@pytest.mark.parametrize("bucket_bytes", [64, early_buckets.BUCKET_BYTES])
+@pytest.mark.parametrize("bucket_bytes", [64, gradient_buckets.BUCKET_BYTES])
 def test_what_goes_early_does_not_count_before_the_step(
     hosts: tuple[str, ...], bucket_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(early_buckets, "BUCKET_BYTES", bucket_bytes)
-    monkeypatch.setattr(early_buckets, "LEAST_BYTES", 0)
+    monkeypatch.setattr(gradient_buckets, "BUCKET_BYTES", bucket_bytes)
+    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
     assert run_job(several, elsewhere=True, hosts=hosts) == run_job(several, elsewhere=False)
 
 
 @pytest.mark.parametrize("least", [1, 200, 10**6])
 def test_buckets_are_all_of_a_vector_from_its_end(least: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(early_buckets, "BUCKET_BYTES", least)
-    monkeypatch.setattr(early_buckets, "LEAST_BYTES", 0)
+    monkeypatch.setattr(gradient_buckets, "BUCKET_BYTES", least)
+    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
     tensors = [torch.zeros(size) for size in (40, 7, 300, 5, 64)]
     table = tabulate((f"p{n}", 0, tensor) for n, tensor in enumerate(tensors))
-    made = early_buckets.buckets(table)
+    made = gradient_buckets.buckets(table)
     assert [param for bucket in made for param in bucket.params] == [4, 3, 2, 1, 0]
     assert [bucket.stop for bucket in made] == [table.sizes["float32"], *(bucket.start for bucket in made[:-1])]
     assert made[-1].start == 0
@@ -211,7 +211,7 @@ def heard(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     come, handle = list[Any](), Coordinator.handle
 
     def handles(self: Coordinator, event: Any) -> Any:
-        if isinstance(event, MessageCame):
+        if isinstance(event, MessageReceived):
             come.append(event.message)
         return handle(self, event)
 
@@ -221,7 +221,7 @@ def heard(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 def told(heard: list[Any]) -> list[str]:
     """What the user is told: the first line of each message, up to a comma."""
-    return [one.text.partition("\n")[0].partition(",")[0] for one in heard if isinstance(one, messages.Alarm)]
+    return [one.text.partition("\n")[0].partition(",")[0] for one in heard if isinstance(one, messages.UserNotice)]
 
 
 def test_warnings_of_worker_0_are_shown(heard: list[Any]) -> None:
@@ -259,7 +259,7 @@ def test_gradients_are_looked_at_before_and_after_a_step(heard: list[Any]) -> No
             assert weight.grad.sum() == 3
 
     run_job(body, elsewhere=True, hosts=PLACES["away"], data="own")
-    first, second = (one for one in heard if isinstance(one, messages.Computes))
+    first, second = (one for one in heard if isinstance(one, messages.GradientFingerprint))
     assert first == second
     assert told(heard) == ["warning: the script reads gradients after optimizer.step()"]
 
@@ -372,7 +372,7 @@ def test_the_next_worker_is_main_if_worker_0_is_lost_for_good() -> None:
         before = run.is_main
         run.barrier()
         if run.rank == 0:
-            run.worker.seat.context.board.given_up[0] = 1
+            run.worker.runtime.context.run_state.given_up[0] = 1
         run.barrier()
         return before, run.is_main
 

@@ -14,12 +14,12 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.engine.exchange.replica import PrivateGradient
+from paceline.core.exchange.replica import PrivateGradient
+from paceline.core.params.flat_layout import FlatLayout, tabulate
+from paceline.core.params.sparse_gradients import SharedSparseGradient, SparseGradient
 from paceline.hosts.allreduce import peers, reducers
-from paceline.hosts.allreduce.table_parts import TableParts
-from paceline.params.rows import Rows, Written
-from paceline.params.table import TensorTable, tabulate
-from paceline.protocol.hosts import reducer_shares
+from paceline.hosts.allreduce.sparse_allgather import TableParts
+from paceline.protocol.hosts import reduce_scatter
 from paceline.protocol.hosts.link_session import InvalidMessage
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.host_traffic import Seen, both, kinds_in
@@ -197,7 +197,7 @@ def test_rows_that_do_not_exist_are_not_stepped(number: int, monkeypatch: pytest
     checked."""
     give, given = TableParts.give, 0
 
-    def give_another(self: Any, own: Written, round_: int) -> tuple[int, memoryview]:
+    def give_another(self: Any, own: SharedSparseGradient, round_: int) -> tuple[int, memoryview]:
         nonlocal given
         count, payload = give(self, own, round_)
         if self._rank == 1:
@@ -280,18 +280,18 @@ def test_each_sample_counts_once(seen: Seen) -> None:
     assert seen.as_one
 
 
-def _rows(numbers: list[int], *, unique: bool) -> Rows:
+def _rows(numbers: list[int], *, unique: bool) -> SparseGradient:
     values = torch.arange(3.0 * len(numbers), dtype=torch.float64).view(-1, 3) + 1
-    return Rows(torch.tensor(numbers, dtype=torch.int64), values, unique)
+    return SparseGradient(torch.tensor(numbers, dtype=torch.int64), values, unique)
 
 
-def _bags(numbers: list[int], which: list[int]) -> Rows:
+def _bags(numbers: list[int], which: list[int]) -> SparseGradient:
     """Returns the sparse gradient of an ``EmbeddingBag``: ``which`` says which of the values each row has."""
     values = torch.arange(3.0 * (which[-1] + 1), dtype=torch.float64).view(-1, 3) + 1
-    return Rows(torch.tensor(numbers), values, unique=False, which=torch.tensor(which))
+    return SparseGradient(torch.tensor(numbers), values, unique=False, which=torch.tensor(which))
 
 
-def _table_of_eight() -> TensorTable:
+def _table_of_eight() -> FlatLayout:
     weight = torch.zeros(8, 3, dtype=torch.float64)
     return tabulate([("table", 0, weight)], {id(weight)})
 
@@ -302,9 +302,9 @@ def _table(rank: int) -> tuple[TableParts, PrivateGradient]:
     return TableParts(0, table.entries[0], rank, (0, 1, 2), averages), averages
 
 
-def _give(giver: TableParts, taker: TableParts, sender: int, rows: Rows) -> None:
+def _give(giver: TableParts, taker: TableParts, sender: int, rows: SparseGradient) -> None:
     """Sends rows as they come over a link."""
-    count, payload = giver.give(Written.of(rows), 1)
+    count, payload = giver.give(SharedSparseGradient.of(rows), 1)
     for start in range(0, len(payload), 5):
         piece = payload[start : start + 5]
         place = taker.place(sender, said(count, start), len(piece))
@@ -315,8 +315,8 @@ def _give(giver: TableParts, taker: TableParts, sender: int, rows: Rows) -> None
         taker.receive(sender, said(0), 0)
 
 
-def said(count: int, start: int = 0, *, ends: bool = True) -> reducer_shares.SentRows:
-    return reducer_shares.SentRows(0, 1, 0, count, start, ends)
+def said(count: int, start: int = 0, *, ends: bool = True) -> reduce_scatter.SentRows:
+    return reduce_scatter.SentRows(0, 1, 0, count, start, ends)
 
 
 @pytest.mark.parametrize(
@@ -332,7 +332,7 @@ def said(count: int, start: int = 0, *, ends: bool = True) -> reducer_shares.Sen
     ],
     ids=["unique", "raw", "mixed", "raw, more than the table has", "bags", "bags and unique", "bags, more than that"],
 )
-def test_an_average_is_the_weighted_sum_of_all_rows(given: list[Rows]) -> None:
+def test_an_average_is_the_weighted_sum_of_all_rows(given: list[SparseGradient]) -> None:
     shares = [0.5, 0.2, 0.3]
     expected = torch.zeros(8, 3, dtype=torch.float64)
     for rows, share in zip(given, shares, strict=True):
@@ -341,13 +341,13 @@ def test_an_average_is_the_weighted_sum_of_all_rows(given: list[Rows]) -> None:
         parts, averages = _table(rank)
         for sender in {0, 1, 2} - {rank}:
             _give(_table(sender)[0], parts, sender, given[sender])
-        parts.give(Written.of(given[rank]), 1)
+        parts.give(SharedSparseGradient.of(given[rank]), 1)
         parts.average(shares, 1)
         other = PrivateGradient.of(_table_of_eight())
         parts.lay_average(other)
         found = torch.zeros(8, 3, dtype=torch.float64)
         (values,) = other.gradient.values()
-        averaged = Written.at(other.rows[0], values, 3).rows
+        averaged = SharedSparseGradient.at(other.rows[0], values, 3).rows
         found.index_add_(0, averaged.indices, averaged.each)
         torch.testing.assert_close(found, expected)
         assert torch.equal(other.rows[0], averages.rows[0])
@@ -391,7 +391,7 @@ def test_invalid_rows_are_refused(count: int, numbers: list[int]) -> None:
         [(said(-2), 16 + 3 * 24)],
     ],
 )
-def test_incomplete_rows_are_refused(pieces: list[tuple[reducer_shares.SentRows, int]]) -> None:
+def test_incomplete_rows_are_refused(pieces: list[tuple[reduce_scatter.SentRows, int]]) -> None:
     parts, _ = _table(0)
     *before, (last, size_bytes) = pieces
     for one, size in before:

@@ -15,7 +15,7 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.hosts.allreduce import early_buckets
+from paceline.hosts.allreduce import gradient_buckets
 from paceline.paces import parse_pace
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.remote_training import (
@@ -67,11 +67,11 @@ def test_rounds_come_to_the_same_bits_with_batch_norm_and_clipping(how: dict[str
     assert there == here(lambda run: train(run, MAKES["adam"], **how))
 
 
-@pytest.mark.parametrize("bucket_bytes", [64, early_buckets.BUCKET_BYTES])
+@pytest.mark.parametrize("bucket_bytes", [64, gradient_buckets.BUCKET_BYTES])
 def test_what_goes_early_does_not_count_before_the_step(bucket_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Passes are uneven, too: a worker that comes back from the end of one asks the servers for what it has missed."""
-    monkeypatch.setattr(early_buckets, "BUCKET_BYTES", bucket_bytes)
-    monkeypatch.setattr(early_buckets, "LEAST_BYTES", 0)
+    monkeypatch.setattr(gradient_buckets, "BUCKET_BYTES", bucket_bytes)
+    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
     assert apart(several) == here(several)
 
 
@@ -235,8 +235,8 @@ def test_a_store_is_stepped_by_coordinator() -> None:
 def test_gradients_that_are_not_finite_do_not_count_on_any_server(codec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """This includes gradients that servers got before the step. With a codec, gradients of 64 bits are sent
     uncompressed."""
-    monkeypatch.setattr(early_buckets, "BUCKET_BYTES", 64)
-    monkeypatch.setattr(early_buckets, "LEAST_BYTES", 0)
+    monkeypatch.setattr(gradient_buckets, "BUCKET_BYTES", 64)
+    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
 
     def body(run: Any) -> Any:
         return evaluating(run, bad=1)

@@ -10,9 +10,9 @@ import pytest
 import torch
 from torch import distributed
 
-from paceline.hosts import remote_host
 from paceline.hosts.allreduce import reducers
 from paceline.hosts.allreduce.allreduce_interface import AllReduce
+from paceline.hosts.remote import host_aggregation
 from tests.support.jobs.host_traffic import Seen, both
 from tests.support.jobs.host_traffic import seen as seen
 from tests.support.jobs.remote_training import MAKES, train
@@ -70,7 +70,7 @@ class TorchReduce:
 @pytest.mark.parametrize("places", [("", "b", "c"), ("", "b", "", "b", "c", "c")], ids=["3", "2+2+2"])
 def test_gloo_averages_like_the_reducers(places: tuple[str, ...], monkeypatch: pytest.MonkeyPatch, seen: Seen) -> None:
     made: type[AllReduce] = TorchReduce
-    monkeypatch.setattr(remote_host, "Reducers", made)
+    monkeypatch.setattr(host_aggregation, "Reducers", made)
     monkeypatch.setattr(reducers, "FOR_ALL_BYTES", 0)  # all hosts are asked for the average at once
     monkeypatch.setattr(TorchReduce, "store", distributed.HashStore(), raising=False)
     monkeypatch.setattr(TorchReduce, "rounds", 0)

@@ -13,10 +13,10 @@ from torch import nn, optim
 from torch.utils.data import DataLoader
 
 from paceline.errors import ConfigError
-from paceline.hosts.allreduce import early_buckets, mirror, send_buffer
+from paceline.hosts.allreduce import gradient_buckets, mirror, send_buffer
 from paceline.hosts.allreduce.mirror import HostMirror, Undecided
-from paceline.hosts.remote_values import RemoteExchange
-from paceline.network import mail
+from paceline.hosts.remote.remote_parameters import RemoteOptimizer
+from paceline.network import tensor_inbox
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.host_traffic import Seen, both
 from tests.support.jobs.host_traffic import seen as seen
@@ -47,12 +47,12 @@ def test_two_hosts_train_as_one_to_the_same_bits(
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", PLACES.values(), ids=PLACES)
-@pytest.mark.parametrize("bucket_bytes", [64, early_buckets.BUCKET_BYTES])
+@pytest.mark.parametrize("bucket_bytes", [64, gradient_buckets.BUCKET_BYTES])
 def test_passes_may_be_uneven_and_gradients_missing_or_changed(
     places: tuple[str, ...], bucket_bytes: int, monkeypatch: pytest.MonkeyPatch, seen: Seen
 ) -> None:
-    monkeypatch.setattr(early_buckets, "BUCKET_BYTES", bucket_bytes)
-    monkeypatch.setattr(early_buckets, "LEAST_BYTES", 0)
+    monkeypatch.setattr(gradient_buckets, "BUCKET_BYTES", bucket_bytes)
+    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
     monkeypatch.setattr(send_buffer, "_FIRST_BYTES", 16)
     two, one = both(several, places)
     assert two == pytest.approx(one, rel=1e-12, abs=1e-12)
@@ -119,7 +119,7 @@ def test_an_average_in_transit_does_not_overwrite_a_gradient_that_is_not_finite(
     monkeypatch: pytest.MonkeyPatch, seen: Seen
 ) -> None:
     """The first worker of a host has begun to send its gradient when its script makes it infinite."""
-    add, finish, put = mail.Letters.add, send_buffer.SendBuffer.finish_average, RemoteExchange._put
+    add, finish, put = tensor_inbox.CoalescingSender.add, send_buffer.SendBuffer.finish_average, RemoteOptimizer._put
     is_on, is_made, may_go = threading.Event(), threading.Event(), threading.Event()
 
     def adds(self: Any, name: str, tensor: Any, start: int, stop: int) -> int:
@@ -139,10 +139,10 @@ def test_an_average_in_transit_does_not_overwrite_a_gradient_that_is_not_finite(
         if is_made.is_set():
             may_go.set()
 
-    monkeypatch.setattr(early_buckets, "LEAST_BYTES", 0)
-    monkeypatch.setattr(mail.Letters, "add", adds)
+    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
+    monkeypatch.setattr(tensor_inbox.CoalescingSender, "add", adds)
     monkeypatch.setattr(send_buffer.SendBuffer, "finish_average", finishes)
-    monkeypatch.setattr(RemoteExchange, "_put", puts)
+    monkeypatch.setattr(RemoteOptimizer, "_put", puts)
 
     def body(run: Any) -> float:
         net = nn.Linear(1, 1, bias=False)
@@ -180,8 +180,8 @@ def test_what_scripts_load_counts_for_all(places: tuple[str, ...], seen: Seen) -
 def test_half_precision_is_averaged_too(
     places: tuple[str, ...], clips: bool, dtype: torch.dtype, seen: Seen, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(early_buckets, "BUCKET_BYTES", 64)
-    monkeypatch.setattr(early_buckets, "LEAST_BYTES", 0)
+    monkeypatch.setattr(gradient_buckets, "BUCKET_BYTES", 64)
+    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
 
     def body(run: Any) -> list[float]:
         net = drawn(nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1)).to(dtype))

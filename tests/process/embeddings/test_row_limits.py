@@ -21,15 +21,15 @@ ROWS, LIMIT_BYTES = 2_400_000, 270 * 10**6  # 1.3 GB: ten times what a server ha
 
 def watched(runner: Runner, *arguments: str) -> tuple[Ended, int]:
     """Runs a command of paceline. Also returns the most anonymous bytes that one of its processes had."""
-    running, most_bytes = runner.start("-m", "paceline", *arguments, TMPDIR=str(runner.folder)), 0
+    running, max_bytes = runner.start("-m", "paceline", *arguments, TMPDIR=str(runner.folder)), 0
     with ThreadPoolExecutor(1) as other:
         ended = other.submit(running.end)
         while wait([ended], 0.2).not_done:
             for process in processes_in(runner.folder):
                 with suppress(psutil.Error):
                     memory = process.memory_info()
-                    most_bytes = max(most_bytes, memory.rss - memory.shared)
-    return ended.result(), most_bytes
+                    max_bytes = max(max_bytes, memory.rss - memory.shared)
+    return ended.result(), max_bytes
 
 
 @pytest.mark.timeout(900)

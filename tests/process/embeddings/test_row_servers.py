@@ -45,7 +45,7 @@ def test_no_gradient_is_lost_or_applied_twice_when_processes_are_killed(runner: 
 
 @long
 def test_a_mutant_whose_servers_skip_one_gradient_fails(runner: Runner) -> None:
-    mutant = "from paceline.engine.exchange import recent_steps as m; usual = m._step\n"
+    mutant = "from paceline.core.exchange import recent_steps as m; usual = m._step\n"
     mutant += (
         "m._step = lambda number, weights: usual(number, {w: weights[w] for w in weights if w != 1 or number != 26})\n"
     )

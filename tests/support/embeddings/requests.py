@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
-from paceline.embeddings.servers import row_messages as said
-from paceline.embeddings.servers.row_server import RowServer
+from paceline.extensions.embeddings.servers import embedding_messages as said
+from paceline.extensions.embeddings.servers.embedding_server import RowServer
 from paceline.protocol.applied_steps import AppliedStep
 from tests.fuzz.row_messages import request
 

@@ -9,9 +9,9 @@ import numpy as np
 import torch
 from torch import Tensor, optim
 
-from paceline.embeddings.row_store import RowGradient, RowOptimizer, RowSnapshot, RowStore, decode_records
-from paceline.embeddings.table_spec import TableSpec, owners
-from paceline.params.table import DTYPES
+from paceline.core.params.flat_layout import DTYPES
+from paceline.extensions.embeddings.row_store import RowGradient, RowOptimizer, RowSnapshot, RowStore, decode_records
+from paceline.extensions.embeddings.table_spec import TableSpec, owners
 
 SPEC = TableSpec(5, "float32", seed=7, scale=0.05)
 ADAGRAD = RowOptimizer(optim.Adagrad, {"lr": 0.1, "initial_accumulator_value": 0.1})

@@ -23,7 +23,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.embeddings.servers import row_client, worker_tables
+from paceline.extensions.embeddings.servers import embedding_client, worker_tables
 
 SAMPLES, IDS, WIDTH = 250, 40, 3
 run, faults = paceline.init(), [word.split("@") for word in sys.argv[2:]]
@@ -51,7 +51,7 @@ def die():
 
 
 def with_faults():
-    tables, client = worker_tables.WorkerTables, row_client.RowClient
+    tables, client = worker_tables.WorkerTables, embedding_client.RowClient
     send, follow, try_to_send = tables.send_gradients, tables.follow_step, client._try_to_send
 
     def sending(self, server, request):

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 
-from paceline.memory.system_calls import pidfd_open
+from paceline.system.system_calls import pidfd_open
 from tests.support.hosts.namespaces import Host, some_hosts
 from tests.support.hosts.ssh_server import processes_on, ssh_server, trust
 from tests.support.processes.runner import Runner, Running, await_death
@@ -61,11 +61,11 @@ _ON_DISK = 'mount --bind "$0" "$1" && cd "$1" && shift && if [ -n "$UNREAD" ]; t
 
 
 class Machines:
-    """All machines have their disk at the same path. ``board``: a folder that all share with the test."""
+    """All machines have their disk at the same path. ``run_state``: a folder that all share with the test."""
 
-    def __init__(self, hosts: Sequence[Host], folder: Path, runner: Runner, disks: Sequence[Path]) -> None:
-        self.hosts, self.disks, self.board, self._runner = hosts, disks, folder / "board", runner
-        self._path = f"{folder / 'bin'}:{os.environ['PATH']}"
+    def __init__(self, hosts: Sequence[Host], directory: Path, runner: Runner, disks: Sequence[Path]) -> None:
+        self.hosts, self.disks, self.run_state, self._runner = hosts, disks, directory / "board", runner
+        self._path = f"{directory / 'bin'}:{os.environ['PATH']}"
         self.reads_output = True  # False: the output of commands is dropped, so that it fills no pipe
 
     def paceline(self, machine: int, *arguments: str) -> Running:
@@ -78,7 +78,7 @@ class Machines:
         """Starts the run on the first machine, with ``each`` workers on every other. Returns when all train, and the
         standby has a checkpoint if one is due ``every`` few seconds."""
         names = ",".join(["localhost", *(host.address for host in self.hosts[1:] for _ in range(each))])
-        words = ("--hosts", names, "--checkpoint-every", every, *options, "train.py", f"at:{self.board}")
+        words = ("--hosts", names, "--checkpoint-every", every, *options, "train.py", f"at:{self.run_state}")
         running = self.paceline(0, "run", *words)
         self.await_steps(*range(len(self.hosts)))
         if "none" not in options and every.endswith("s"):
@@ -124,7 +124,7 @@ class Machines:
 
     def steps(self, machine: int) -> list[tuple[float, int]]:
         """Returns the time of each step of a machine's worker, and how many samples its model had counted then."""
-        path = self.board / f"steps-{machine}"
+        path = self.run_state / f"steps-{machine}"
         lines = path.read_text().split("\n")[:-1] if path.exists() else []
         return [(float(at), int(counted)) for at, counted in map(str.split, lines)]
 
@@ -161,9 +161,9 @@ class Machines:
 
     def finish(self) -> dict:
         """Lets the script end. Checks that one model has counted each sample once per epoch, and no process is left."""
-        (self.board / "end").touch()
+        (self.run_state / "end").touch()
         self.await_quiet()
-        results = [json.loads(path.read_text()) for path in self.board.glob("result-*")]
+        results = [json.loads(path.read_text()) for path in self.run_state.glob("result-*")]
         assert len(results) == 1, self.report()
         assert results[0]["counts"] == [results[0]["epochs"]], self.report()
         return results[0]
@@ -185,35 +185,37 @@ class Machines:
 
 @contextmanager
 def some_machines(
-    count: int, folder: Path, *, timeout_s: float = 600.0, shares: bool = False, variables: str = ""
+    count: int, directory: Path, *, timeout_s: float = 600.0, shares: bool = False, variables: str = ""
 ) -> Iterator[Machines]:
     """``shares``: the machines have one disk, as with a file server. ``variables``: names of those that SSH passes."""
     for name in ("work", "board", "bin"):
-        (folder / name).mkdir()
-    runner, settings = Runner(folder / "work", timeout_s), ["IdentitiesOnly yes", "IdentityAgent none"]
+        (directory / name).mkdir()
+    runner, settings = Runner(directory / "work", timeout_s), ["IdentitiesOnly yes", "IdentityAgent none"]
     settings += [f"SendEnv {variables}"] if variables else []
     accepted = f"AcceptEnv {variables}" if variables else ""
     with some_hosts(count) as hosts, ExitStack() as opened:
         opened.callback(runner.close)
-        disks = [folder / f"disk-{machine}" for machine in range(count)]
+        disks = [directory / f"disk-{machine}" for machine in range(count)]
         for machine, (host, disk) in enumerate(zip(hosts, disks, strict=True)):
-            keys = folder / f"keys-{machine}"
+            keys = directory / f"keys-{machine}"
             disk.mkdir()
             keys.mkdir()
             (disk / "train.py").write_text(COUNTS)
             (disk / "machine").write_text(str(machine))
             if shares:
-                (folder / "runs").mkdir(exist_ok=True)
-                (disk / "runs").symlink_to(folder / "runs")
+                (directory / "runs").mkdir(exist_ok=True)
+                (disk / "runs").symlink_to(directory / "runs")
             if machine:
                 opened.enter_context(ssh_server(host, keys, own=runner.folder, settings=accepted, disk=disk))
                 trust(host, keys)
                 settings += [f"Host {host.address}", f"IdentityFile {keys}/user"]
                 settings += [f"UserKnownHostsFile {keys}/known_hosts", "GlobalKnownHostsFile none"]
-        (folder / "ssh_config").write_text("\n".join(settings) + "\n")
-        (folder / "bin" / "ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {folder}/ssh_config "$@"\n')
-        (folder / "bin" / "ssh").chmod(0o755)
-        machines = Machines(hosts, folder, runner, disks)
+        (directory / "ssh_config").write_text("\n".join(settings) + "\n")
+        (directory / "bin" / "ssh").write_text(
+            f'#!/bin/sh\nexec {shutil.which("ssh")} -F {directory}/ssh_config "$@"\n'
+        )
+        (directory / "bin" / "ssh").chmod(0o755)
+        machines = Machines(hosts, directory, runner, disks)
         for machine in range(count):
             opened.callback(machines.kill, machine)
         yield machines

@@ -45,15 +45,15 @@ _ON_NODE = (
 class Nodes(Machines):
     """Machines without SSH, named node0, node1 and so on. ``names``: the file that resolves their names."""
 
-    def __init__(self, hosts: Sequence[Host], folder: Path) -> None:
-        disks = [folder / f"disk-{node}" for node in range(len(hosts))]
-        super().__init__(hosts, folder, Runner(folder / "work"), disks)
-        self.folder, self.names = folder, folder / "hosts"
+    def __init__(self, hosts: Sequence[Host], directory: Path) -> None:
+        disks = [directory / f"disk-{node}" for node in range(len(hosts))]
+        super().__init__(hosts, directory, Runner(directory / "work"), disks)
+        self.directory, self.names = directory, directory / "hosts"
         self._started: list[subprocess.Popen[bytes]] = []
         self._environment = os.environ | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "PYTHONPATH": str(ROOT),
-            "SLURM_CONF": str(folder / "slurm.conf"),
+            "SLURM_CONF": str(directory / "slurm.conf"),
         }
 
     def command(self, node: int, *words: str) -> str:
@@ -81,17 +81,17 @@ class Nodes(Machines):
             self.kill(node)
 
     def _on(self, node: int, words: Sequence[str]) -> list[str]:
-        place = (f"node{node}", str(self.folder), str(self.disks[node]))
+        place = (f"node{node}", str(self.directory), str(self.disks[node]))
         return [*self.hosts[node].inside, "unshare", "--uts", "sh", "-c", _ON_NODE, *place, *words]
 
 
 @contextmanager
-def some_nodes(count: int, folder: Path) -> Iterator[Nodes]:
+def some_nodes(count: int, directory: Path) -> Iterator[Nodes]:
     """Each node has ``train.py`` at the same path, on its own disk."""
     for name in ("work", "board"):
-        (folder / name).mkdir()
+        (directory / name).mkdir()
     with some_hosts(count) as hosts, ExitStack() as opened:
-        nodes = Nodes(hosts, folder)
+        nodes = Nodes(hosts, directory)
         opened.callback(nodes.close)
         lines = [f"{host.address} node{node}\n" for node, host in enumerate(hosts)]
         nodes.names.write_text("".join(["127.0.0.1 localhost\n", *lines]))
@@ -112,14 +112,16 @@ def start_slurm(nodes: Nodes, *, silence_s: int = 20) -> None:
 
     ``silence_s``: SLURM marks a node as down after this time without an answer (300 s by default).
     """
-    folder, last = nodes.folder, len(nodes.hosts) - 1
-    (folder / "slurm.conf").write_text(_CONFIG.format(folder=folder, last=last, workers=last - 1, silence_s=silence_s))
-    (folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # unused; version 2 would need systemd
-    (folder / "munge.key").touch(0o600)
-    (folder / "munge.key").write_bytes(os.urandom(128))
-    files = [f"--{name}-file={folder}/munge.{name}" for name in ("key", "pid", "seed")]
-    nodes.start(last, "munged", "--foreground", "--force", f"--socket={folder}/munge.socket", *files)
-    nodes.wait((folder / "munge.socket").exists, "munged")
+    directory, last = nodes.directory, len(nodes.hosts) - 1
+    (directory / "slurm.conf").write_text(
+        _CONFIG.format(folder=directory, last=last, workers=last - 1, silence_s=silence_s)
+    )
+    (directory / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # unused; version 2 would need systemd
+    (directory / "munge.key").touch(0o600)
+    (directory / "munge.key").write_bytes(os.urandom(128))
+    files = [f"--{name}-file={directory}/munge.{name}" for name in ("key", "pid", "seed")]
+    nodes.start(last, "munged", "--foreground", "--force", f"--socket={directory}/munge.socket", *files)
+    nodes.wait((directory / "munge.socket").exists, "munged")
     nodes.start(last, "slurmctld", "-D")
     for node in range(last):
         nodes.start(node, "slurmd", "-D")

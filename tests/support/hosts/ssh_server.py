@@ -34,7 +34,7 @@ def home_of_friend() -> Iterator[Path]:
 
 @contextmanager
 def ssh_server(
-    host: Host, folder: Path, own: Path, home: Path | None = None, settings: str = "", disk: Path | None = None
+    host: Host, directory: Path, own: Path, home: Path | None = None, settings: str = "", disk: Path | None = None
 ) -> Iterator[str]:
     """Yields a PATH whose ``ssh`` has a key for ``host``, and knows only the host keys in ``folder/known_hosts``, which
     is empty at first. ``own``: a folder that ``host`` does not share with this machine, and that is empty there.
@@ -42,38 +42,48 @@ def ssh_server(
     ``disk``: a folder that ``host`` has in place of ``own``."""
     assert SERVER is not None
     for name in ("host", "user"):
-        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / name], check=True)
-    (folder / "known_hosts").touch()
-    keys, users = folder / "user.pub", ""
+        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", directory / name], check=True)
+    (directory / "known_hosts").touch()
+    keys, users = directory / "user.pub", ""
     if home is not None:
-        keys, users = home / "keys", str(folder / "passwd")
-        shutil.copy(folder / "user.pub", keys)
+        keys, users = home / "keys", str(directory / "passwd")
+        shutil.copy(directory / "user.pub", keys)
         friend = f"{FRIEND}:*:{_FRIEND_ID}:{_FRIEND_ID}::{home}:/bin/sh\n"
         Path(users).write_text(Path("/etc/passwd").read_text() + friend)
-    (folder / "sshd_config").write_text(f"""\
+    (directory / "sshd_config").write_text(f"""\
 ListenAddress {host.address}
-HostKey {folder}/host
+HostKey {directory}/host
 AuthorizedKeysFile "{keys}"
 PidFile none
 StrictModes no
 UsePAM no
 PasswordAuthentication no
 ClientAliveInterval 5
-SetEnv "XDG_CACHE_HOME={folder if home is None else home}/cache"
+SetEnv "XDG_CACHE_HOME={directory if home is None else home}/cache"
 {settings}
 """)
-    (folder / "ssh_config").write_text(f"""\
-IdentityFile {folder}/user
+    (directory / "ssh_config").write_text(f"""\
+IdentityFile {directory}/user
 IdentitiesOnly yes
 IdentityAgent none
-UserKnownHostsFile {folder}/known_hosts
+UserKnownHostsFile {directory}/known_hosts
 GlobalKnownHostsFile none
 """)
-    (folder / "bin").mkdir()
-    client = folder / "bin" / "ssh"
-    client.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {folder}/ssh_config "$@"\n')
+    (directory / "bin").mkdir()
+    client = directory / "bin" / "ssh"
+    client.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {directory}/ssh_config "$@"\n')
     client.chmod(0o755)
-    command = [*host.inside, "sh", "-c", _START, SERVER, str(folder / "sshd_config"), str(own), users, str(disk or "")]
+    command = [
+        *host.inside,
+        "sh",
+        "-c",
+        _START,
+        SERVER,
+        str(directory / "sshd_config"),
+        str(own),
+        users,
+        str(disk or ""),
+    ]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
         assert server.stderr is not None
         try:
@@ -82,15 +92,15 @@ GlobalKnownHostsFile none
                 line = server.stderr.readline()
                 assert line, told
                 told += line
-            yield f"{folder}/bin:{os.environ['PATH']}"
+            yield f"{directory}/bin:{os.environ['PATH']}"
         finally:
             server.terminate()
 
 
-def trust(host: Host, folder: Path) -> None:
+def trust(host: Host, directory: Path) -> None:
     """Does what a user does who has compared the host's key."""
-    key = (folder / "host.pub").read_text()
-    (folder / "known_hosts").write_text(f"{host.address} {key}")
+    key = (directory / "host.pub").read_text()
+    (directory / "known_hosts").write_text(f"{host.address} {key}")
 
 
 def processes_on(host: Host) -> list[str]:

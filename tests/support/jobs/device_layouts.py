@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.layouts.device_stages import DeviceStages
+from paceline.extensions.layouts.device_stages import DeviceStages
 from tests.support.layouts.models import Loop, steps, text_loss, texts
 
 

@@ -22,36 +22,36 @@ from weakref import WeakKeyDictionary
 
 from torch.distributed import HashStore
 
-from paceline.columns.party_ports import PartyDoor, doors_in, with_parties
 from paceline.config import Job
-from paceline.engine.exchange.group_exchange import GroupExchange
-from paceline.engine.exchange.server import serve
-from paceline.engine.process.context import Context
-from paceline.engine.worker.local_seat import LocalSeat
-from paceline.engine.worker.worker import Worker
-from paceline.hosts.allreduce.gradients_ahead import GradientsAhead
-from paceline.hosts.allreduce.several_hosts import PushingOfSeveral
+from paceline.core.exchange.parameter_server import serve
+from paceline.core.exchange.process_group_optimizer import ProcessGroupOptimizer
+from paceline.core.memory.channel import Channel, Closed
+from paceline.core.memory.lock import Lock
+from paceline.core.memory.run_state import Aborted, RunState
+from paceline.core.process.context import Context
+from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.core.worker.worker import Worker
+from paceline.extensions.columns.party_endpoints import PartyEndpoint, endpoints_in, with_parties
+from paceline.hosts.allreduce.bucket_publisher import GradientsAhead
+from paceline.hosts.allreduce.multi_host_push import MultiHostPusher
 from paceline.hosts.allreduce.topology import Topology
-from paceline.hosts.links.proxy_door import Door
-from paceline.hosts.remote_worker import RemoteWorker
-from paceline.hosts.remote_worker_proxy import run_proxy
+from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
+from paceline.hosts.proxy.remote_worker_proxy import run_proxy
+from paceline.hosts.remote.remote_worker import RemoteWorker
 from paceline.hosts.servers import remote_server_proxy
 from paceline.hosts.servers.remote_server import RemoteServer, Stopped
-from paceline.hosts.starters.remote_process import meet
-from paceline.memory import segment
-from paceline.memory.board import Aborted, Board
-from paceline.memory.borrow import this_host
-from paceline.memory.channel import Channel, Closed
-from paceline.memory.lock import Lock
-from paceline.memory.system_calls import libc
 from paceline.network.job_key import JobKey
 from paceline.network.listener import hold
 from paceline.paces import Sync
 from paceline.protocol import messages
 from paceline.protocol.coordinator import Coordinator
-from paceline.protocol.effects import Abort, Allocate, MessageCame, StopServers
+from paceline.protocol.effects import Abort, Allocate, MessageReceived, StopServers
 from paceline.protocol.hosts.server_ranges import is_elsewhere
 from paceline.run.session import Run
+from paceline.starters.remote_process import meet
+from paceline.system import segment
+from paceline.system.map_via_proc import this_host
+from paceline.system.system_calls import libc
 from tests.support.jobs.random_numbers import take_turns
 from tests.support.patience import patience
 
@@ -66,7 +66,7 @@ class Failed(Exception):
 
 ELSEWHERE = bool(os.environ.get("ELSEWHERE"))  # set by `make elsewhere`: workers are remote by default
 _KEY = JobKey(bytes(range(32)))
-_proxied: WeakKeyDictionary[Worker, LocalSeat] = WeakKeyDictionary()
+_proxied: WeakKeyDictionary[Worker, LocalRuntime] = WeakKeyDictionary()
 take_turns()
 
 
@@ -94,11 +94,11 @@ def _on_one_core() -> Iterator[None]:
         os.sched_setaffinity(0, cores)
 
 
-def local_seat(run: Run) -> LocalSeat:
+def local_runtime(run: Run) -> LocalRuntime:
     """Returns the seat that uses the run's shared memory: the worker's own, or that in its proxy."""
     assert run.worker is not None
-    seat = run.worker.seat
-    return seat if isinstance(seat, LocalSeat) else _proxied[run.worker]
+    runtime = run.worker.runtime
+    return runtime if isinstance(runtime, LocalRuntime) else _proxied[run.worker]
 
 
 @without_collections()
@@ -110,7 +110,7 @@ def run_job(
     servers: int = 0,
     elsewhere: bool = ELSEWHERE,
     hosts: Sequence[str] = (),
-    parties: Mapping[str, Callable[[PartyDoor], None]] | None = None,
+    parties: Mapping[str, Callable[[PartyEndpoint], None]] | None = None,
     **options: Any,
 ) -> list[Any]:
     """What ``body(run)`` returned in each worker, by rank. Raises what a worker raised first, or Failed.
@@ -122,8 +122,8 @@ def run_job(
     elsewhere = elsewhere and not parties  # parties need a run on one machine
     options.setdefault("check_first_step", "off")  # a thread cannot be forked
     job = Job(name="test", workers=workers, servers=servers, apart=",".join(parties or ()) or None, **options)
-    board_fd = Board.create(workers, servers, places=(job.places, job.server_places))
-    board = Board(segment.attach(board_fd))
+    run_state_fd = RunState.create(workers, servers, places=(job.places, job.server_places))
+    run_state = RunState(segment.attach(run_state_fd))
     events: list[tuple[str, int, Any]] = []
     arrived = threading.Condition()
     channels: dict[tuple[str, int], Channel] = {}
@@ -152,8 +152,10 @@ def run_job(
             put(role, rank, None)
 
     def live(role: str, rank: int, channel: Channel) -> None:
-        board = Board(segment.attach(board_fd))
-        context = Context(job, role, rank, directory, channel, board, Lock(board_fd, board.journal), roles=roles)
+        run_state = RunState(segment.attach(run_state_fd))
+        context = Context(
+            job, role, rank, directory, channel, run_state, Lock(run_state_fd, run_state.journal), roles=roles
+        )
         try:
             if role == "server" and is_elsewhere(rank, job.server_hosts):
                 _serve_elsewhere(context)
@@ -166,7 +168,7 @@ def run_job(
                 all_came.wait()
                 if elsewhere:
                     context = replace(
-                        context, pushing=GradientsAhead if isinstance(job.pace, Sync) else PushingOfSeveral
+                        context, pushing=GradientsAhead if isinstance(job.pace, Sync) else MultiHostPusher
                     )
                 run = Run(context)
                 local_runs.append(run)
@@ -177,7 +179,7 @@ def run_job(
             pass
         except BaseException as error:  # noqa: BLE001  the outermost line of a thread that stands for a process
             errors.append(error)
-            board.set_abort()
+            run_state.set_abort()
             all_came.abort()
         finally:
             channel.close()
@@ -190,7 +192,8 @@ def run_job(
             threads.append(threading.Thread(target=listen, args=(role, rank), daemon=True))
             threads.append(threading.Thread(target=live, args=(role, rank, its), daemon=True))
     threads += [
-        threading.Thread(target=(parties or {})[door.name], args=(door,), daemon=True) for door in doors_in(roles)
+        threading.Thread(target=(parties or {})[endpoint.name], args=(endpoint,), daemon=True)
+        for endpoint in endpoints_in(roles)
     ]
     for thread in threads:
         thread.start()
@@ -202,25 +205,25 @@ def run_job(
         with arrived:
             if not arrived.wait_for(lambda: events, timeout=patience(60)):
                 faulthandler.dump_traceback(sys.__stderr__)  # where each of its threads stands
-                board.set_abort()  # what is left of it would be in the way of the tests that follow
+                run_state.set_abort()  # what is left of it would be in the way of the tests that follow
                 raise AssertionError("the job hangs")
             role, rank, message = events.pop(0)
         if message is None:
             alive -= 1
             effects = coordinator.handle(messages.Exited(role, rank, 0, 0)) if not errors else []
         else:
-            effects = coordinator.handle(MessageCame(role, rank, message))
+            effects = coordinator.handle(MessageReceived(role, rank, message))
         for effect in effects:
             match effect:
                 case Allocate(request=request, servers=to_servers):
                     _give(channels, request, to_servers)
                 case Abort(failure=said):
                     failure = said
-                    board.set_abort()
+                    run_state.set_abort()
                     _say_stop(channels, said.what)
                 case StopServers():
                     _say_stop(channels, "done")
-                    board.wake_all()  # as the launcher does: servers sleep, and would look half a second later
+                    run_state.wake_all()  # as the launcher does: servers sleep, and would look half a second later
         if errors:
             _say_stop(channels, "failed")
     for thread in threads:
@@ -230,7 +233,7 @@ def run_job(
     for run in local_runs:
         _close_groups(run)
     opened.close()
-    os.close(board_fd)
+    os.close(run_state_fd)
     shutil.rmtree(directory)
     if errors:
         raise errors[0]
@@ -241,10 +244,10 @@ def run_job(
 
 def _close_groups(run: Run) -> None:
     """Ends the threads of the worker's process groups, as the end of its process would."""
-    for exchange in local_seat(run).exchanges:
-        if isinstance(exchange, GroupExchange) and hasattr(exchange, "rounds"):
-            exchange.rounds._groups.drop()
-            exchange.rounds._groups._device = None
+    for dist_optimizer in local_runtime(run).dist_optimizers:
+        if isinstance(dist_optimizer, ProcessGroupOptimizer) and hasattr(dist_optimizer, "rounds"):
+            dist_optimizer.rounds._groups.drop()
+            dist_optimizer.rounds._groups._device = None
 
 
 def _is_guest(job: Job, rank: int, hosts: Sequence[str]) -> bool:
@@ -258,15 +261,15 @@ def _live_elsewhere(context: Context, body: Callable[[Run], Any], around: Topolo
     held = hold("127.0.0.1")
     ports = [held.getsockname()[1]] * (context.rank + 1)
     raised: list[BaseException] = []
-    made: list[LocalSeat] = []
-    door = Door("127.0.0.1", ports, "job", os.getpid(), insecure=False)
+    made: list[LocalRuntime] = []
+    endpoint = ProxyEndpoints("127.0.0.1", ports, "job", os.getpid(), insecure=False)
 
     def stand() -> None:
         try:
-            run_proxy(context, door, writable, _KEY, made.append)
+            run_proxy(context, endpoint, writable, _KEY, made.append)
         except BaseException as error:  # noqa: BLE001  the outermost line of a thread that stands for a process
             raised.append(error)
-            context.board.set_abort()
+            context.run_state.set_abort()
         finally:
             os.close(writable)
 
@@ -286,7 +289,7 @@ def _live_elsewhere(context: Context, body: Callable[[Run], Any], around: Topolo
     except SystemExit as end_:
         raise (raised[0] if raised else Aborted(str(end_))) from None
     except BaseException:
-        context.board.set_abort()
+        context.run_state.set_abort()
         raise
     finally:  # as the end of its process would
         worker.abandon()
@@ -314,9 +317,9 @@ def _serve_elsewhere(context: Context) -> None:
 
     server = threading.Thread(target=be, daemon=True)
     server.start()
-    door = Door("127.0.0.1", [], "job", os.getpid(), insecure=False, server_ports=ports)
+    endpoint = ProxyEndpoints("127.0.0.1", [], "job", os.getpid(), insecure=False, server_ports=ports)
     try:
-        remote_server_proxy.run_proxy(context, door, writable, _KEY)
+        remote_server_proxy.run_proxy(context, endpoint, writable, _KEY)
     finally:
         os.close(writable)
         held.close()

@@ -6,8 +6,8 @@ from zlib import crc32
 
 import pytest
 
-from paceline.hosts.allreduce import early_buckets
-from paceline.network import mail
+from paceline.hosts.allreduce import gradient_buckets
+from paceline.network import tensor_inbox
 
 
 @pytest.fixture(autouse=True)
@@ -15,5 +15,5 @@ def small_or_large(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
     """Small gradients are sent in one message with the step, large ones before it, in messages of their own. The name
     of a test decides which it is, so it is always the same; another name may change it."""
     if crc32(request.node.name.encode()) % 2:
-        monkeypatch.setattr(early_buckets, "LEAST_BYTES", 0)
-        monkeypatch.setattr(mail, "LETTER_BYTES", 0)
+        monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
+        monkeypatch.setattr(tensor_inbox, "LETTER_BYTES", 0)

@@ -8,9 +8,10 @@ from zlib import crc32
 
 import pytest
 
-from paceline.hosts import host_push_proxy, remote_host
 from paceline.hosts.allreduce import reducers
-from paceline.protocol.hosts import mirrors, reducer_shares
+from paceline.hosts.proxy import host_aggregation_proxy
+from paceline.hosts.remote import host_aggregation
+from paceline.protocol.hosts import mirror_messages, reduce_scatter
 from tests.support.jobs.driver import run_job
 
 
@@ -22,9 +23,9 @@ def averaging(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
         monkeypatch.setattr(reducers, "FOR_ALL_BYTES", 0)
 
 
-def kinds_in(message: reducer_shares.ReducerMessage) -> set[str]:
+def kinds_in(message: reduce_scatter.ReducerMessage) -> set[str]:
     """Returns the types of the message and of everything enclosed in it."""
-    enclosed = message.enclosed if isinstance(message, reducer_shares.ReducerLetter) else []
+    enclosed = message.enclosed if isinstance(message, reduce_scatter.ReducerLetter) else []
     return {type(said).__name__ for said in (message, *(one.said for one in enclosed))}
 
 
@@ -38,8 +39,8 @@ class Seen:
 
 @pytest.fixture
 def seen(monkeypatch: pytest.MonkeyPatch) -> Seen:
-    told, bring, leave = Seen(), host_push_proxy.HostPush._push_average, remote_host.RemoteHost.leave
-    heed = remote_host.RemoteHost.heed
+    told, bring, leave = Seen(), host_aggregation_proxy.HostPush._push_average, host_aggregation.RemoteHost.leave
+    heed = host_aggregation.RemoteHost.handle_gradient_request
 
     def brought(self: Any, number: int, norm: int | None) -> None:
         if norm is None:
@@ -49,9 +50,9 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> Seen:
         bring(self, number, norm)
 
     def asked_for(self: Any, asked: Any, one: Any) -> int | None:
-        if isinstance(asked, mirrors.SendOwn):
+        if isinstance(asked, mirror_messages.SendOwn):
             told.alone += 1
-        elif not one.is_in_crew:
+        elif not one.is_in_server_group:
             told.averages += 1
         return heed(self, asked, one)
 
@@ -59,9 +60,9 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> Seen:
         told.left += 1
         leave(self, one)
 
-    monkeypatch.setattr(host_push_proxy.HostPush, "_push_average", brought)
-    monkeypatch.setattr(remote_host.RemoteHost, "heed", asked_for)
-    monkeypatch.setattr(remote_host.RemoteHost, "leave", left)
+    monkeypatch.setattr(host_aggregation_proxy.HostPush, "_push_average", brought)
+    monkeypatch.setattr(host_aggregation.RemoteHost, "handle_gradient_request", asked_for)
+    monkeypatch.setattr(host_aggregation.RemoteHost, "leave", left)
     return told
 
 

@@ -14,10 +14,10 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.engine.exchange import spec
-from paceline.protocol.log import STEP, Entry
-from paceline.protocol.rounds import Waiting
-from tests.support.jobs.driver import local_seat, run_job
+from paceline.core.exchange import spec
+from paceline.protocol.sync_steps import Waiting
+from paceline.protocol.update_log import STEP, Entry
+from tests.support.jobs.driver import local_runtime, run_job
 
 Tensors = list[torch.Tensor]
 Make = Callable[[Any], optim.Optimizer]
@@ -132,7 +132,7 @@ def train(
 def note_entries(run: Any, entries: list[Entry]) -> None:
     """Adds the STEPs to ``entries`` that this worker appends to its first exchange's log from now on. It happens under
     the run's lock, so they are in the log's order."""
-    arrivals = local_seat(run).exchanges[0]._arrivals
+    arrivals = local_runtime(run).dist_optimizers[0]._arrivals
     close = arrivals._close
 
     def noted(entry: Entry) -> None:
@@ -145,15 +145,15 @@ def note_entries(run: Any, entries: list[Entry]) -> None:
 
 def note_uses(run: Any, uses: list[bool]) -> None:
     """Adds to ``uses``, for every push of this worker through its first exchange, whether the push was used."""
-    exchange = local_seat(run).exchanges[0]
-    step = exchange.push_and_pull
+    dist_optimizer = local_runtime(run).dist_optimizers[0]
+    step = dist_optimizer.push_and_pull
 
     def noted(push: Any) -> Any:
         round_ = step(push)
         uses.append(round_.counted)
         return round_
 
-    exchange.push_and_pull = noted
+    dist_optimizer.push_and_pull = noted
 
 
 class Turns:
@@ -221,8 +221,8 @@ def scheduled(run: Any, turns: Turns | None) -> Iterator[None]:
     if turns is None:
         yield
         return
-    board, rank = local_seat(run).context.board, run.rank
-    wait = board.wait
+    run_state, rank = local_runtime(run).context.run_state, run.rank
+    wait = run_state.wait
 
     def told(ask: Callable[[], Any]) -> Any:
         answer = ask()
@@ -234,11 +234,11 @@ def scheduled(run: Any, turns: Turns | None) -> Iterator[None]:
         finally:
             turns.come_on(rank)
 
-    board.wait = told
+    run_state.wait = told
     try:
         yield
     finally:
-        board.wait = wait
+        run_state.wait = wait
         turns.pause(rank)
 
 

@@ -15,13 +15,13 @@ from typing import Any
 
 import torch
 
-from paceline.data import seeds, step_batches
-from paceline.engine.worker import step_turns
+from paceline.core.data import indexed_batches, seeds
+from paceline.core.worker import step_claims
 
 _TURN = threading.RLock()
 _DRAWS: list[tuple[Any, str]] = [
     (torch, "manual_seed"),
-    *((module, "seed_draws") for module in (step_batches, step_turns)),
+    *((module, "seed_draws") for module in (indexed_batches, step_claims)),
     *((torch, name) for name in ("rand", "randn", "randint", "randperm")),
     *((torch.Tensor, name) for name in ("random_", "uniform_", "normal_")),  # of torch's loaders and layers
 ]

@@ -9,7 +9,7 @@ import torch
 from torch import nn, optim
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler, TensorDataset
 
-from tests.support.jobs.driver import local_seat
+from tests.support.jobs.driver import local_runtime
 
 EPOCHS = 2
 
@@ -60,9 +60,9 @@ def count(make: Callable[[], Any], samples: int, *, every: int = 1, epochs: int 
                 weight.grad = None
         if every > 1:  # a step behind the end of the last epoch may be anybody's
             run.barrier()
-            exchange = local_seat(run).exchanges[0]
-            exchange.refresh()
-            (weight,) = exchange.parameters
+            dist_optimizer = local_runtime(run).dist_optimizers[0]
+            dist_optimizer.refresh()
+            (weight,) = dist_optimizer.parameters
         return weight.detach().clone()
 
     return body

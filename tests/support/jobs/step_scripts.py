@@ -13,8 +13,8 @@ from torch import Tensor, nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.protocol.coordinator import Coordinator
-from paceline.protocol.effects import MessageCame
-from paceline.protocol.messages import Alarm
+from paceline.protocol.effects import MessageReceived
+from paceline.protocol.messages import UserNotice
 from tests.support.jobs.driver import run_job
 
 V = 4
@@ -127,7 +127,7 @@ def warnings_told() -> Iterator[list[str]]:
     handle = Coordinator.handle
 
     def listening(coordinator: Coordinator, event: Any) -> Any:
-        if isinstance(event, MessageCame) and isinstance(event.message, Alarm):
+        if isinstance(event, MessageReceived) and isinstance(event.message, UserNotice):
             told.append(event.message.text)
         return handle(coordinator, event)
 

@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from paceline.layouts.spread import spread
+from paceline.extensions.layouts.pipelined_model import spread
 
 WORDS, LENGTH, WIDTH = 20, 6, 8
 

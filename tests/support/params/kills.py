@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from paceline.params.undo import HEADER_WORDS, Undo
+from paceline.core.params.undo import HEADER_WORDS, Undo
 
 
 class Killed(Exception):

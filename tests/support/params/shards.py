@@ -10,11 +10,11 @@ from typing import Any
 import torch
 from torch import optim
 
-from paceline.params import optimizers, trial_steps
-from paceline.params.chunk import Target
-from paceline.params.shard import Shard
-from paceline.params.state import State, StatePlan
-from paceline.params.table import DTYPES, TensorTable, tabulate
+from paceline.core.params import optimizer_probe, optimizers
+from paceline.core.params.chunk import Target
+from paceline.core.params.flat_layout import DTYPES, FlatLayout, tabulate
+from paceline.core.params.shard import Shard
+from paceline.core.params.state import State, StatePlan
 from paceline.protocol.partition import deal, grid
 
 Vectors = dict[str, torch.Tensor]
@@ -66,7 +66,7 @@ class Job:
         self.whole = not optimizers.is_elementwise(kind)
         self.groups = optimizers.decode(optimizers.encode(optimizers.settings(self.optimizer)))
         self.make = lambda asked: optimizers.clone(vars(self.optimizer), kind, asked)
-        items = trial_steps.describe_state(
+        items = optimizer_probe.describe_state(
             self.table,
             self.groups,
             self.make,
@@ -97,7 +97,7 @@ class Job:
         return [self.table.view(entry, self.vectors[entry.dtype]).clone() for entry in self.table.entries]
 
 
-def vectors_of(table: TensorTable, tensors: Sequence[torch.Tensor]) -> Vectors:
+def vectors_of(table: FlatLayout, tensors: Sequence[torch.Tensor]) -> Vectors:
     """Flat vectors, by dtype, that hold these tensors."""
     vectors = {dtype: torch.zeros(size, dtype=DTYPES[dtype]) for dtype, size in table.sizes.items()}
     for entry, tensor in zip(table.entries, tensors, strict=True):

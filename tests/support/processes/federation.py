@@ -74,21 +74,21 @@ def load(path: Path) -> ModuleType:
 
 
 @contextlib.contextmanager
-def federation(folder: Path, clients: int, variables: dict[str, str]) -> Iterator[Callable[[Path, str], str]]:
+def federation(directory: Path, clients: int, variables: dict[str, str]) -> Iterator[Callable[[Path, str], str]]:
     """Starts a SuperLink and SuperNodes that talk over TLS. Yields a function that runs an app with settings, and
     returns what it prints. The scripts find the process id of their SuperNode in ``NODE``."""
     programs = Path(sys.executable).parent
-    own = {"FLWR_HOME": str(folder), "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1", "PYTHONWARNINGS": "ignore"}
+    own = {"FLWR_HOME": str(directory), "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1", "PYTHONWARNINGS": "ignore"}
     environment = {**os.environ, **own, **variables, "PATH": f"{programs}:{os.environ['PATH']}"}
     with contextlib.ExitStack() as stack:
         sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(clients + 1)]
         port, *ports = (listening.getsockname()[1] for listening in sockets)
-    certificate, key = folder / "server.crt", folder / "server.key"
+    certificate, key = directory / "server.crt", directory / "server.key"
     files = ["-keyout", str(key), "-out", str(certificate)]
     names = ["-subj", "/CN=localhost", "-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1"]
     make = ["openssl", "req", "-x509", "-newkey", "rsa:3072", "-nodes", *files, *names]
     subprocess.run(make, check=True, capture_output=True)
-    (folder / "config.toml").write_text(
+    (directory / "config.toml").write_text(
         f'[superlink.here]\naddress = "localhost:{port}"\nroot-certificates = "{certificate}"\n'
     )
     tls = [f"--ssl-ca-certfile={certificate}", f"--ssl-certfile={certificate}", f"--ssl-keyfile={key}"]
@@ -108,7 +108,7 @@ def federation(folder: Path, clients: int, variables: dict[str, str]) -> Iterato
             process = subprocess.Popen(
                 line,
                 env=environment,
-                cwd=folder,
+                cwd=directory,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 text=True,

@@ -29,11 +29,16 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, NoReturn
 
-from paceline.engine.process.kernel_attributes import die_with
-from paceline.memory.system_calls import libc
+from paceline.system.prctl import die_with
+from paceline.system.system_calls import libc
 from tests.support.processes import forked_program
 
-_PRELOADED = ("paceline.cli.main", "paceline.cli.run", "paceline.run.roles", "matplotlib.backends.backend_agg")
+_PRELOADED = (
+    "paceline.cli.main",
+    "paceline.cli.commands.run",
+    "paceline.run.initialization",
+    "matplotlib.backends.backend_agg",
+)
 _READ_AT_START = ("PYTHON", "LD_", "MALLOC_", "LANG", "LC_", "TZ", "MKL_", "ATEN_", "TORCH_", "CUDA_", "MPL")
 _SET_IN_FORKS = ("PYTHONHASHSEED", "PYTHONUNBUFFERED", "TORCH_NCCL_")
 _HASH_SEED = "0"  # what a run with the default --seed gives its workers
@@ -49,7 +54,7 @@ class Request:
 
     command: list[str]
     environment: dict[str, str]
-    folder: str
+    directory: str
     descriptors: list[int]
     group: int | None
     network: str
@@ -140,11 +145,11 @@ def _request_for(given: Mapping[str, Any]) -> Request | None:
         return None
     variables = os.environ if given["env"] is None else given["env"]
     environment = {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
-    folder = os.path.abspath(given["cwd"] or ".")
-    if not os.path.isdir(folder) or not os.path.exists(f"/run/netns/{network}" if network else folder):
+    directory = os.path.abspath(given["cwd"] or ".")
+    if not os.path.isdir(directory) or not os.path.exists(f"/run/netns/{network}" if network else directory):
         return None
     group = None if given["start_new_session"] else os.getpgrp()
-    return Request(command, environment, folder, [0, 1, 2, *given["pass_fds"]], group, network)
+    return Request(command, environment, directory, [0, 1, 2, *given["pass_fds"]], group, network)
 
 
 def _read_at_start(variables: Mapping[str, str]) -> dict[str, str]:
@@ -221,7 +226,7 @@ def main(descriptor: int, parent: int) -> NoReturn:
 
 def _preload() -> None:
     gc.disable()
-    from paceline.engine.process import lazy_dynamo
+    from paceline.core.process import lazy_dynamo
 
     lazy_dynamo.put_off()
     for name in _PRELOADED:
@@ -251,7 +256,7 @@ def _serve(connection: socket.socket) -> tuple[Request, list[int]]:
 
 def _enter(request: Request) -> None:
     os.setsid() if request.group is None else os.setpgid(0, request.group)
-    os.chdir(request.folder)
+    os.chdir(request.directory)
     if request.network:
         with open(f"/run/netns/{request.network}") as namespace:
             assert libc().setns(namespace.fileno(), _CLONE_NEWNET) == 0

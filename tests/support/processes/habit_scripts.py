@@ -181,7 +181,7 @@ def fault(place):
         if kind == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         os.kill(int(open("launcher").read()), signal.SIGINT)
-        while not paceline.engine.process.context.current.board.interrupt:
+        while not paceline.core.process.context.current.board.interrupt:
             os.sched_yield()
 
 def build():

@@ -141,10 +141,10 @@ class Disturbed:
         return Disturbed(("epochs",) * ("epochs" in self.kind))
 
 
-def train(folder: Path, way: Disturbed) -> tuple[set[str], Counter[str]]:
+def train(directory: Path, way: Disturbed) -> tuple[set[str], Counter[str]]:
     """Returns the hashes with which workers have ended, and how often what has happened."""
-    folder.mkdir(parents=True, exist_ok=True)
-    runner, luck, happened = Runner(folder), random.Random(way.seed), Counter[str]()
+    directory.mkdir(parents=True, exist_ok=True)
+    runner, luck, happened = Runner(directory), random.Random(way.seed), Counter[str]()
     try:
         arguments = ["+".join(way.kind), str(way.kills), str(way.scales), str(way.seed)]
         ended: Ended = runner.run(SCRIPT, *PER_STEP, *way.options, args=arguments)

@@ -21,7 +21,7 @@ from io import RawIOBase
 from pathlib import Path
 from typing import Any
 
-from paceline.memory.system_calls import pidfd_open
+from paceline.system.system_calls import pidfd_open
 from tests.support.patience import patience
 
 TIMEOUT_S = 60.0
@@ -88,13 +88,13 @@ class Running:
     """A started command. Its stdout and stderr are read here, by the thread that asks."""
 
     def __init__(
-        self, command: Sequence[str], folder: Path, variables: dict[str, str], timeout_s: float = TIMEOUT_S
+        self, command: Sequence[str], directory: Path, variables: dict[str, str], timeout_s: float = TIMEOUT_S
     ) -> None:
-        self._folder = folder
-        self._mark = f"{folder}:{time.monotonic_ns()}"
+        self._directory = directory
+        self._mark = f"{directory}:{time.monotonic_ns()}"
         environment = os.environ | {"COLUMNS": "200", _MARK: self._mark} | variables
         self._process = subprocess.Popen(
-            command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+            command, cwd=directory, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
         )  # fmt: skip
         assert self._process.stdout is not None
@@ -140,7 +140,7 @@ class Running:
             raise AssertionError(f"it hangs: {error}\n{self.out}\n{self.err}") from None
         finally:
             self.close()
-        return Ended(code, self.out, self.err, self._folder)
+        return Ended(code, self.out, self.err, self._directory)
 
     def close(self) -> None:
         """Leave nothing behind, whatever the test came to."""
@@ -178,8 +178,8 @@ class Running:
 class Runner:
     """Starts Python in ``folder``, with paceline importable there."""
 
-    def __init__(self, folder: Path, timeout_s: float = TIMEOUT_S) -> None:
-        self.folder, self._timeout_s = folder, timeout_s
+    def __init__(self, directory: Path, timeout_s: float = TIMEOUT_S) -> None:
+        self.folder, self._timeout_s = directory, timeout_s
         self._started: list[Running] = []
         self.kept: dict[str, RawIOBase] = {}
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 import paceline
-from paceline.cli.commands import subcommands
 from paceline.cli.main import answer, main
-from paceline.cli.options import OPTIONS, SWITCHES, flag
+from paceline.cli.parsing.command_table import subcommands
+from paceline.cli.parsing.options import OPTIONS, SWITCHES, flag
 from paceline.errors import ConfigError
 from paceline.network.job_key import read_job_key
 

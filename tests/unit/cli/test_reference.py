@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from paceline import errors, events
-from paceline.cli.command_line import ALIASES
-from paceline.cli.commands import COMMANDS
-from paceline.cli.options import JOB_OPTIONS, descriptions, flag_and_value, variable
+from paceline.cli.parsing.command_line import ALIASES
+from paceline.cli.parsing.command_table import COMMANDS
+from paceline.cli.parsing.options import JOB_OPTIONS, descriptions, flag_and_value, variable
 from tests.support.paths import ROOT
 
 PAGE = (ROOT / "docs" / "cli.md").read_text(encoding="utf-8")

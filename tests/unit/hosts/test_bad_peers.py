@@ -14,68 +14,70 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
+from paceline.core.params import optimizers
+from paceline.core.params.flat_layout import tabulate
+from paceline.core.params.packing import unpack
 from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.hosts.allreduce.peers import ROLE, Peers
 from paceline.hosts.links.rebuild_optimizer import make
-from paceline.network.link_ends import PeerConnected
-from paceline.network.mail import Mail, send, without_values
-from paceline.params import optimizers
-from paceline.params.packing import unpack
-from paceline.params.table import tabulate
-from paceline.protocol.hosts import mirrors, reducer_shares, remote_messages
-from paceline.protocol.hosts.calls import Calls, Notes, Parameter, Pushed, SharedOptimizer
+from paceline.network.link_events import PeerConnected
+from paceline.network.tensor_inbox import TensorInbox, send, without_values
+from paceline.protocol.hosts import mirror_messages, reduce_scatter, remote_messages
 from paceline.protocol.hosts.link_session import InvalidMessage, Peer
+from paceline.protocol.hosts.rpc_methods import Calls, Notes, Parameter, Pushed, SharedOptimizer
 from tests.fuzz import worker_messages
 from tests.support.jobs.driver import run_job
 
 # --- reducers ---
 
 
-def said(sender: int, message: reducer_shares.ReducerMessage, payload: bytes = b"") -> bytes:
+def said(sender: int, message: reduce_scatter.ReducerMessage, payload: bytes = b"") -> bytes:
     return msgspec.msgpack.encode([worker_messages.Saying(sender, payload, msgspec.msgpack.encode(message))])
 
 
 @pytest.mark.parametrize(
     ("message", "payload", "why"),
     [
-        (reducer_shares.GradientShare(0, 1, 7), bytes(128), "nobody expects"),
-        (reducer_shares.GradientShare(0, 1, 0), bytes(124), "nobody expects"),
-        (reducer_shares.GradientShare(0, 1, 1), bytes(128), "nobody expects"),
-        (reducer_shares.GradientShare(0, 1, 0), b"", "without values"),
-        (reducer_shares.GradientShare(0, 1, 2**61), b"", "without values"),
-        (reducer_shares.AveragedShare(0, 1, 0), b"", "without values"),
-        (reducer_shares.SentRows(0, 1, 0, 2, 0, True), b"", "not sparse"),
-        (reducer_shares.SentRows(0, 1, 1, 5, 0, True), b"", "received 5 rows of a table with 4"),
-        (reducer_shares.SentRows(0, 1, 1, -(2**61), 0, True), b"", "of a table with 4"),
-        (reducer_shares.SentRows(0, 1, 1, 2, 0, True), b"", "only some have come"),
-        (reducer_shares.SentRows(0, 1, 1, 2, 2**61, True), bytes(8), "nobody expects"),
-        (reducer_shares.SentRows(0, 1, 1, -1, 0, True), b"\4" + bytes(31), "received row 4 of a table with 4"),
-        (reducer_shares.SentRows(0, 1, 1, 1, 0, True), b"\xff" * 4 + bytes(28), "received row -1 of a table with 4"),
+        (reduce_scatter.GradientShare(0, 1, 7), bytes(128), "nobody expects"),
+        (reduce_scatter.GradientShare(0, 1, 0), bytes(124), "nobody expects"),
+        (reduce_scatter.GradientShare(0, 1, 1), bytes(128), "nobody expects"),
+        (reduce_scatter.GradientShare(0, 1, 0), b"", "without values"),
+        (reduce_scatter.GradientShare(0, 1, 2**61), b"", "without values"),
+        (reduce_scatter.AveragedShare(0, 1, 0), b"", "without values"),
+        (reduce_scatter.SentRows(0, 1, 0, 2, 0, True), b"", "not sparse"),
+        (reduce_scatter.SentRows(0, 1, 1, 5, 0, True), b"", "received 5 rows of a table with 4"),
+        (reduce_scatter.SentRows(0, 1, 1, -(2**61), 0, True), b"", "of a table with 4"),
+        (reduce_scatter.SentRows(0, 1, 1, 2, 0, True), b"", "only some have come"),
+        (reduce_scatter.SentRows(0, 1, 1, 2, 2**61, True), bytes(8), "nobody expects"),
+        (reduce_scatter.SentRows(0, 1, 1, -1, 0, True), b"\4" + bytes(31), "received row 4 of a table with 4"),
+        (reduce_scatter.SentRows(0, 1, 1, 1, 0, True), b"\xff" * 4 + bytes(28), "received row -1 of a table with 4"),
         (
-            reducer_shares.ReducerLetter(
-                0, 1, [reducer_shares.EnclosedMessage(reducer_shares.GradientShare(0, 1, 0), bytes(124))]
+            reduce_scatter.ReducerLetter(
+                0, 1, [reduce_scatter.EnclosedMessage(reduce_scatter.GradientShare(0, 1, 0), bytes(124))]
             ),
             b"",
             "which are not expected",
         ),
         (
-            reducer_shares.ReducerLetter(0, 1, [reducer_shares.EnclosedMessage(reducer_shares.Given(0, 1), bytes(8))]),
+            reduce_scatter.ReducerLetter(
+                0, 1, [reduce_scatter.EnclosedMessage(reduce_scatter.GradientsSent(0, 1), bytes(8))]
+            ),
             b"",
             "which are not expected",
         ),
         (
-            reducer_shares.ReducerLetter(
-                0, 1, [reducer_shares.EnclosedMessage(reducer_shares.GradientShare(0, 1, 0), b"")]
+            reduce_scatter.ReducerLetter(
+                0, 1, [reduce_scatter.EnclosedMessage(reduce_scatter.GradientShare(0, 1, 0), b"")]
             ),
             b"",
             "without values",
         ),
-        (reducer_shares.ReducerLetter(0, 1, []), bytes(8), "nobody expects"),
+        (reduce_scatter.ReducerLetter(0, 1, []), bytes(8), "nobody expects"),
     ],
     ids=str,
 )
 def test_an_invalid_message_to_an_reducer_ends_the_link(
-    message: reducer_shares.ReducerMessage, payload: bytes, why: str
+    message: reduce_scatter.ReducerMessage, payload: bytes, why: str
 ) -> None:
     with pytest.raises(InvalidMessage, match=why):
         worker_messages.HeardByReducers()(said(1, message, payload))
@@ -94,44 +96,44 @@ def test_reducers_refuse_unknown_peers(peer: Peer) -> None:
 # --- arrays and documents ---
 
 
-def place(mail: Mail, what: str, start: int, total: int, size: int) -> memoryview | None:
+def place(inbox: TensorInbox, what: str, start: int, total: int, size: int) -> memoryview | None:
     link: Any = None
-    return mail.place(link, remote_messages.TensorPiece(what, start, total), size)
+    return inbox.get_buffer(link, remote_messages.TensorPiece(what, start, total), size)
 
 
 def test_all_announced_arrays_share_one_size_limit() -> None:
-    mail = Mail(100)
-    assert place(mail, "a", 0, 101, 1) is None
-    assert place(mail, "a", 0, 60, 8) is not None
-    assert place(mail, "b", 0, 41, 8) is None
-    assert place(mail, "b", 0, 40, 8) is not None
-    assert place(mail, "a", 0, 61, 8) is None
-    assert place(mail, "a", 0, 50, 8) is not None  # in place of what was there
-    mail.take("b", torch.uint8)
-    assert place(mail, "c", 0, 50, 8) is not None
-    assert place(Mail(2**62), "a", 0, 2**61, 8) is None  # more than there is
+    inbox = TensorInbox(100)
+    assert place(inbox, "a", 0, 101, 1) is None
+    assert place(inbox, "a", 0, 60, 8) is not None
+    assert place(inbox, "b", 0, 41, 8) is None
+    assert place(inbox, "b", 0, 40, 8) is not None
+    assert place(inbox, "a", 0, 61, 8) is None
+    assert place(inbox, "a", 0, 50, 8) is not None  # in place of what was there
+    inbox.take("b", torch.uint8)
+    assert place(inbox, "c", 0, 50, 8) is not None
+    assert place(TensorInbox(2**62), "a", 0, 2**61, 8) is None  # more than there is
 
 
 @pytest.mark.parametrize(
     ("start", "total", "size"), [(0, 8, 8), (8, 16, 16), (0, 16, 17), (2**40, 16, 8), (0, 2**40, 16)]
 )
 def test_an_unexpected_enclosed_array_is_refused_by_name(start: int, total: int, size: int) -> None:
-    mail, gradient = Mail(100), torch.zeros(4)
-    mail.expect("gradient/0/float32", gradient)
-    letter = remote_messages.Letter(
+    inbox, gradient = TensorInbox(100), torch.zeros(4)
+    inbox.expect("gradient/0/float32", gradient)
+    letter = remote_messages.CoalescedTensors(
         [remote_messages.EnclosedTensor("gradient/0/float32", start, total, bytes([1]) * size)]
     )
     with pytest.raises(InvalidMessage, match="unexpected bytes of gradient/0/float32"):
-        mail.unpack(letter)
+        inbox.unpack(letter)
     assert not gradient.any()
 
 
 @pytest.mark.parametrize(("dtype", "shape"), [(torch.int64, (-1,)), (torch.float32, (2, 2)), (torch.float32, ())])
 def test_an_array_of_another_size_is_refused_by_name(dtype: torch.dtype, shape: tuple[int, ...]) -> None:
-    mail = Mail()
-    place(mail, "value/0", 0, 12, 12)
+    inbox = TensorInbox()
+    place(inbox, "value/0", 0, 12, 12)
     with pytest.raises(ConfigError, match="received 12 bytes for value/0"):
-        mail.take("value/0", dtype, shape)
+        inbox.take("value/0", dtype, shape)
 
 
 @pytest.mark.parametrize(
@@ -152,7 +154,7 @@ def test_an_array_of_another_size_is_refused_by_name(dtype: torch.dtype, shape: 
 )
 def test_an_invalid_state_document_is_refused(told: Any) -> None:
     with pytest.raises(ConfigError):
-        Mail().take_states("state", told, [nn.Parameter(torch.zeros(1))])
+        TensorInbox().take_states("state", told, [nn.Parameter(torch.zeros(1))])
     with pytest.raises(ConfigError):
         without_values("state", told, [nn.Parameter(torch.zeros(1))])
 
@@ -211,7 +213,7 @@ def test_settings_for_another_number_of_groups_are_refused() -> None:
     ],
 )
 def test_a_mirror_refuses_an_invalid_step(sources: Any, settings: bytes, why: str) -> None:
-    found = mirrors.mistaken(mirrors.Follow(1, 0, sources, settings), 2, 3, 8)
+    found = mirror_messages.mistaken(mirror_messages.ApplyStep(1, 0, sources, settings), 2, 3, 8)
     assert found is not None
     assert why in found
 
@@ -223,19 +225,19 @@ def test_a_mirror_refuses_an_invalid_step(sources: Any, settings: bytes, why: st
 )
 def test_numbers_out_of_range_are_refused(message: list[Any]) -> None:
     with pytest.raises(msgspec.ValidationError):
-        msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=reducer_shares.AnyReducerMessage)
+        msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=reduce_scatter.AnyReducerMessage)
 
 
 # --- a proxy, asked by its worker; a worker, told by its proxy ---
 
 ABSURD: dict[str, Callable[[Calls], Any]] = {
     "received a request for loader 9;": lambda proxy: proxy.begin_loop(9, 3, True, 0),
-    "received a request for loader 9 before its epoch has begun": lambda proxy: proxy.more(9),
+    "received a request for loader 9 before its epoch has begun": lambda proxy: proxy.wait_for_more_batches(9),
     "received a request for loader 0 before its epoch has begun": lambda proxy: proxy.end_loop(0, 0),
-    "received a request for a lease, but loader 0 has none": lambda proxy: proxy.draw_lease(0, 3, 0, True),
+    "received a request for a lease, but loader 0 has none": lambda proxy: proxy.acquire_lease(0, 3, 0, True),
     "received a request for a lease, but loader 1 has none": lambda proxy: proxy.begin_lease(1),
     "received a request for a lease, but loader 2 has none": lambda proxy: proxy.drop_lease(2),
-    "received a request for loader 3 before its epoch has begun": lambda proxy: proxy.needs_ghost(3),
+    "received a request for loader 3 before its epoch has begun": lambda proxy: proxy.needs_dummy_batch(3),
     "named exchange 4, which does not exist": lambda proxy: proxy.show_state(4),
     "named store 5": lambda proxy: proxy.pull_store(5, 0),
     "received 9 gradients": lambda proxy: proxy.step_optimizer(0, False, Pushed(b"\1" * 9), b"", b""),
@@ -260,7 +262,7 @@ def test_a_proxy_refuses_what_cannot_be_in_words(why: str) -> None:
             net, optim.SGD(net.parameters(), lr=0.1), DataLoader(TensorDataset(torch.zeros(4, 2)), batch_size=2)
         )
         with pytest.raises(PacelineError) as refused:
-            ABSURD[why](run.worker.seat.proxy)
+            ABSURD[why](run.worker.runtime.proxy)
         return str(refused.value)
 
     (said,) = run_job(body, workers=1, elsewhere=True)
@@ -289,10 +291,10 @@ def test_it_refuses_rows_that_a_table_has_not(
         table, _ = run.wrap(table, optim.SGD(table.parameters(), lr=0.1))
         if not run.rank:
             return ""
-        send(run.worker.seat.line.link, "numbers/0/0", torch.tensor(numbers))
-        send(run.worker.seat.line.link, "values/0/0", torch.zeros(values, 2))
+        send(run.worker.runtime.line.link, "numbers/0/0", torch.tensor(numbers))
+        send(run.worker.runtime.line.link, "values/0/0", torch.zeros(values, 2))
         with pytest.raises(ConfigError) as refused:
-            run.worker.seat.proxy.step_optimizer(0, False, Pushed(b"\1", {0: told}, finite=finite), b"", b"")
+            run.worker.runtime.proxy.step_optimizer(0, False, Pushed(b"\1", {0: told}, finite=finite), b"", b"")
         return str(refused.value)
 
     assert re.search(why, run_job(body, workers=2, elsewhere=True, hosts=["", "b"])[1])
@@ -302,8 +304,8 @@ def test_it_refuses_rows_that_a_table_has_not(
     "note",
     [
         lambda proxy: proxy.fetched(0),
-        lambda proxy: proxy.drawn(5, 1),
-        lambda proxy: proxy.left(0, 1),
+        lambda proxy: proxy.on_batch(5, 1),
+        lambda proxy: proxy.on_loop_break(0, 1),
         lambda proxy: proxy.dropped(3, True),
     ],
 )
@@ -313,9 +315,9 @@ def test_a_proxy_refuses_invalid_notes(note: Callable[[Notes], None]) -> None:
         net, _, _ = run.wrap(
             net, optim.SGD(net.parameters(), lr=0.1), DataLoader(TensorDataset(torch.zeros(4, 2)), batch_size=2)
         )
-        note(run.worker.seat.notes)
+        note(run.worker.runtime.notes)
         with pytest.raises(ConfigError) as refused:
-            run.worker.seat.proxy.barrier()
+            run.worker.runtime.proxy.barrier()
         return str(refused.value)
 
     (said,) = run_job(body, workers=1, elsewhere=True)
@@ -328,9 +330,9 @@ def test_a_proxy_refuses_invalid_notes(note: Callable[[Notes], None]) -> None:
         remote_messages.Status(fresh={1: []}),
         remote_messages.Status(fresh={-1: []}),
         remote_messages.Status(fresh={0: [5]}),
-        remote_messages.Status(brought={1: mirrors.Brought(1, 0, True)}),
+        remote_messages.Status(brought={1: mirror_messages.ParametersSent(1, 0, True)}),
         remote_messages.Status(apart=[3]),
-        remote_messages.Status(follow={0: mirrors.Follow(1, 0, [], b"")}),
+        remote_messages.Status(follow={0: mirror_messages.ApplyStep(1, 0, [], b"")}),
     ],
     ids=str,
 )
@@ -340,10 +342,10 @@ def test_a_worker_ends_in_words_where_coordinator_tells_it_what_cannot_be(status
     def body(run: Any) -> bool:
         net = nn.Linear(2, 1)
         net, _ = run.wrap(net, optim.SGD(net.parameters(), lr=0.1))
-        before = run.worker.seat.status
+        before = run.worker.runtime.status
         with pytest.raises((HostError, ConfigError)):
-            run.worker.seat._take_status(status)
-        run.worker.seat.status = before
+            run.worker.runtime._take_status(status)
+        run.worker.runtime.status = before
         return True
 
     assert run_job(body, workers=1, elsewhere=True, hosts=("b",)) == [True]
@@ -354,9 +356,9 @@ def test_an_impossible_average_is_refused(weights: list[float]) -> None:
     def body(run: Any) -> bool:
         net = nn.Linear(2, 1)
         net, _ = run.wrap(net, optim.SGD(net.parameters(), lr=0.1))
-        worker = run.worker.seat
+        worker = run.worker.runtime
         with pytest.raises(HostError, match="asked for the average"):
-            worker._host.heed(mirrors.SendAverage(0, 1, weights), worker.exchanges[0])
+            worker._host.handle_gradient_request(mirror_messages.SendAverage(0, 1, weights), worker.dist_optimizers[0])
         return True
 
     assert run_job(body, workers=1, elsewhere=True) == [True]

@@ -12,21 +12,21 @@ from pathlib import Path
 import pytest
 
 from paceline.config import Job
-from paceline.engine.process.context import Context
+from paceline.core.memory.channel import Channel
+from paceline.core.memory.lock import Lock
+from paceline.core.memory.run_state import Aborted, RunState
+from paceline.core.process.context import Context
 from paceline.errors import WorkersLost
-from paceline.hosts.links.proxy_door import Door
-from paceline.hosts.links.worker_link import STOPPED, Line, NotLetIn
-from paceline.hosts.remote_worker_proxy import run_proxy
-from paceline.memory import segment
-from paceline.memory.board import Aborted, Board
-from paceline.memory.channel import Channel
-from paceline.memory.lock import Lock
+from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
+from paceline.hosts.links.worker_link import STOPPED, ProxyChannel, RankInUseError
+from paceline.hosts.proxy.remote_worker_proxy import run_proxy
 from paceline.network.connect import connect
-from paceline.network.link_ends import LinkClosed, LinkSettings
+from paceline.network.link_events import LinkClosed, LinkSettings
 from paceline.network.listener import hold
-from paceline.network.mail import PATIENCE
+from paceline.network.tensor_inbox import PATIENCE
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.link_session import Peer
+from paceline.system import segment
 
 
 class Proxy:
@@ -34,33 +34,33 @@ class Proxy:
 
     def __init__(self, directory: Path) -> None:
         job = Job(name="test", workers=1)
-        self._descriptor = Board.create(1, 0, places=(job.places, job.server_places))
-        self.board = Board(segment.attach(self._descriptor))
+        self._descriptor = RunState.create(1, 0, places=(job.places, job.server_places))
+        self.run_state = RunState(segment.attach(self._descriptor))
         self._channels = _, its = Channel.pair()
-        lock = Lock(self._descriptor, self.board.journal)
-        context = Context(job, "worker", 0, directory, its, self.board, lock)
+        lock = Lock(self._descriptor, self.run_state.journal)
+        context = Context(job, "worker", 0, directory, its, self.run_state, lock)
         self._held = hold("127.0.0.1")
         self.address = self._held.getsockname()
         readable, self._report = os.pipe()
         self._lines = os.fdopen(readable)
-        door = Door("127.0.0.1", [self.address[1]], "job", os.getpid(), insecure=True)
+        endpoint = ProxyEndpoints("127.0.0.1", [self.address[1]], "job", os.getpid(), insecure=True)
         self._thread = ThreadPoolExecutor(1)
-        self.ended = self._thread.submit(run_proxy, context, door, self._report, None, lambda _: None)
+        self.ended = self._thread.submit(run_proxy, context, endpoint, self._report, None, lambda _: None)
         assert self.says() == "0 waits"
 
     def says(self) -> str:
         """Returns what it has told the process that starts workers."""
         return self._lines.readline().strip()
 
-    def connect(self, rank: int = 0) -> Line:
+    def connect(self, rank: int = 0) -> ProxyChannel:
         """Connects a process that wants to be worker ``rank``."""
-        line = Line(rank)
+        line = ProxyChannel(rank)
         end = LinkSettings(
             me=Peer(rank, "worker"),
             job="job",
             messages=remote_messages.Any_,
             sink=line.sink,
-            place=line.mail.place,
+            place=line.inbox.get_buffer,
             insecure=True,
             patience=PATIENCE,
         )
@@ -68,7 +68,7 @@ class Proxy:
         return line
 
     def close(self) -> None:
-        self.board.set_abort()
+        self.run_state.set_abort()
         self._thread.shutdown()
         for one in (*self._channels, self._held, self._lines):
             one.close()
@@ -89,14 +89,14 @@ def test_a_process_whose_proxy_ends_before_it_serves_it_is_not_left_waiting(prox
     line = proxy.connect(rank=1)
     with pytest.raises(WorkersLost):
         proxy.ended.result()
-    with pytest.raises(NotLetIn, match="has closed the connection"):
+    with pytest.raises(RankInUseError, match="has closed the connection"):
         line.answer(lambda asked: None)
 
 
 def test_a_worker_that_asks_when_the_run_is_stopped_is_told_so(proxy: Proxy) -> None:
     line = proxy.connect()
     assert proxy.says() == "0 came"
-    proxy.board.set_abort()
+    proxy.run_state.set_abort()
     with pytest.raises(SystemExit):
         line.answer(lambda asked: None)
     with pytest.raises(Aborted):
@@ -111,7 +111,7 @@ def test_a_worker_whose_output_nobody_reads_any_more_still_ends(
     os.close(readable)
     with io.TextIOWrapper(io.FileIO(writable, "w"), write_through=True) as nobody_reads:
         monkeypatch.setattr(sys, "stderr", nobody_reads if is_there else None)
-        line = Line(0)
+        line = ProxyChannel(0)
         line.is_in = True
         line.sink(LinkClosed(None, "the coordinator has ended"))  # type: ignore[arg-type]
         with pytest.raises(SystemExit) as ended:

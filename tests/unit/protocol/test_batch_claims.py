@@ -8,8 +8,8 @@ import pytest
 
 from paceline.protocol import audit
 from paceline.protocol.audit import Vote
-from paceline.protocol.batch_claims import BatchClaims, OpenStep, Turn, words_needed
-from paceline.protocol.rounds import Waiting
+from paceline.protocol.batch_claims import BatchClaim, BatchClaims, OpenStep, words_needed
+from paceline.protocol.sync_steps import Waiting
 
 MEMBERS = [0, 1, 2]
 
@@ -38,8 +38,8 @@ def test_fast_worker_takes_the_last_batches_of_others_but_not_their_first(takes_
 
 def test_turn_tells_the_place_among_the_members_and_a_spare_batch_that_exists() -> None:
     claims, step = new_claims(), OpenStep(1, 2)
-    assert claims.turn(step, 2, [0, 2], 1) == Turn(1, 1, 2)
-    assert claims.turn(step, 2, MEMBERS, None) == Turn(0, 2, 3, is_spare=True)
+    assert claims.turn(step, 2, [0, 2], 1) == BatchClaim(1, 1, 2)
+    assert claims.turn(step, 2, MEMBERS, None) == BatchClaim(0, 2, 3, is_spare=True)
 
 
 def test_worker_gets_no_batch_in_the_step_of_a_finding_and_none_ever_after_the_second() -> None:

@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 
 from paceline.protocol import messages
 from paceline.protocol.coordinator import Coordinator
-from paceline.protocol.crew import crew_word
 from paceline.protocol.effects import (
     Abort,
     AddProcess,
@@ -18,30 +17,31 @@ from paceline.protocol.effects import (
     Effect,
     GiveMemory,
     GiveUp,
-    MessageCame,
+    MessageReceived,
     Replace,
     SetServers,
+    ShowMessage,
     StopServers,
-    Tell,
 )
+from paceline.protocol.server_group import server_group_word
 
 SAID = messages.Failed("ScriptError", "worker 1 raised ValueError: no", traceback="Traceback ...")
 
 
-def wrap(rank: int, number: int = 1, kind: str = "exchange", what: str = "SGD over 7 parameters") -> MessageCame:
-    return MessageCame("worker", rank, messages.Wrap(number, kind, f"spec of {rank}".encode(), 100 + rank, what))
+def wrap(rank: int, number: int = 1, kind: str = "exchange", what: str = "SGD over 7 parameters") -> MessageReceived:
+    return MessageReceived("worker", rank, messages.Wrap(number, kind, f"spec of {rank}".encode(), 100 + rank, what))
 
 
-def finished(rank: int) -> MessageCame:
-    return MessageCame("worker", rank, messages.Finished())
+def finished(rank: int) -> MessageReceived:
+    return MessageReceived("worker", rank, messages.Finished())
 
 
 def died(rank: int, status: int = 0, role: str = "worker", pid: int = 4321) -> messages.Exited:
     return messages.Exited(role, rank, pid, status)
 
 
-def steps(rank: int) -> MessageCame:
-    return MessageCame("worker", rank, messages.Steps(b""))
+def steps(rank: int) -> MessageReceived:
+    return MessageReceived("worker", rank, messages.Steps(b""))
 
 
 def effects(coordinator: Coordinator, *events: CoordinatorEvent) -> list[Effect]:
@@ -114,7 +114,7 @@ def test_a_worker_that_ended_while_nobody_waits_is_no_failure() -> None:
     coordinator = Coordinator(2, 0)
     found = effects(coordinator, wrap(0), wrap(1), finished(1))
     assert aborts(found) == []
-    assert found[-1] == Tell("leave", "worker 1 has finished", "worker", 1)
+    assert found[-1] == ShowMessage("leave", "worker 1 has finished", "worker", 1)
 
 
 @pytest.mark.parametrize(
@@ -136,18 +136,18 @@ def test_a_death_is_told_with_worker_pid_and_signal(status: int, how: str, why: 
     assert abort.failure.what == how
     assert why in abort.failure.why
     assert "logs/worker-1.log" in abort.failure.fix
-    assert Tell("died", how, "worker", 1, ends_run=True) in found
+    assert ShowMessage("died", how, "worker", 1, ends_run=True) in found
 
 
 def test_a_failure_said_by_a_worker_is_passed_on_as_it_is() -> None:
-    found = Coordinator(2, 0).handle(MessageCame("worker", 1, SAID))
-    assert found == [Tell("failed", SAID.what, "worker", 1), Abort("worker", 1, SAID)]
+    found = Coordinator(2, 0).handle(MessageReceived("worker", 1, SAID))
+    assert found == [ShowMessage("failed", SAID.what, "worker", 1), Abort("worker", 1, SAID)]
 
 
 @pytest.mark.parametrize(
     "later",
     [
-        MessageCame("worker", 0, messages.Failed("ConfigError", "another")),
+        MessageReceived("worker", 0, messages.Failed("ConfigError", "another")),
         died(1, 1),
         died(0, -9),
         died(0, 75),
@@ -158,7 +158,7 @@ def test_a_failure_said_by_a_worker_is_passed_on_as_it_is() -> None:
 )
 def test_only_the_first_failure_is_reported(later: CoordinatorEvent) -> None:
     coordinator = Coordinator(2, 1)
-    assert len(aborts(coordinator.handle(MessageCame("worker", 1, SAID)))) == 1
+    assert len(aborts(coordinator.handle(MessageReceived("worker", 1, SAID)))) == 1
     assert aborts(coordinator.handle(later)) == []
 
 
@@ -171,7 +171,7 @@ def test_the_run_is_done_when_all_workers_have_ended() -> None:
 def test_a_script_that_never_wrapped_is_told_so_at_its_end() -> None:
     told, done = effects(Coordinator(2, 0), finished(0), finished(1), died(0), died(1))[-2:]
     assert done == StopServers()
-    assert isinstance(told, Tell)
+    assert isinstance(told, ShowMessage)
     assert told.kind == "warning"
     assert "never called run.wrap" in told.text
 
@@ -202,8 +202,8 @@ def test_a_server_that_ends_after_the_workers_is_no_failure() -> None:
 
 def test_the_reason_of_the_end_is_kept_and_told() -> None:
     coordinator = Coordinator(1, 0)
-    found = coordinator.handle(MessageCame("worker", 0, messages.Ended("7 steps done")))
-    assert found == [Tell("stop", "training has ended: 7 steps done")]
+    found = coordinator.handle(MessageReceived("worker", 0, messages.Ended("7 steps done")))
+    assert found == [ShowMessage("stop", "training has ended: 7 steps done")]
     assert coordinator.reason == "7 steps done"
 
 
@@ -214,11 +214,11 @@ def test_the_reason_of_the_end_is_kept_and_told() -> None:
         messages.Logged(1, {"a": 1.0}),
         messages.LoggedBehind(1, None, 1, {}),
         messages.Pass(0, 0, 3),
-        messages.ZygoteReady({}),
+        messages.ForkserverReady({}),
     ],
 )
 def test_what_is_not_its_business_has_no_effect(message: messages.AnyMessage) -> None:
-    assert Coordinator(1, 0).handle(MessageCame("worker", 0, message)) == []
+    assert Coordinator(1, 0).handle(MessageReceived("worker", 0, message)) == []
 
 
 # --- deaths that a run survives ---
@@ -229,7 +229,9 @@ def test_a_worker_that_dies_is_replaced_so_often_and_then_the_run_fails() -> Non
     effects(coordinator, wrap(0), wrap(1))
     for _ in range(2):
         told, replaced = coordinator.handle(died(1, -9))
-        assert told == Tell("died", "worker 1 (pid 4321) was killed by SIGKILL; another takes its place", "worker", 1)
+        assert told == ShowMessage(
+            "died", "worker 1 (pid 4321) was killed by SIGKILL; another takes its place", "worker", 1
+        )
         assert replaced == Replace(1)
     abort = the_abort(coordinator.handle(died(1, -9)))
     assert abort.failure.what == "worker 1 (pid 4321) was killed by SIGKILL"
@@ -248,7 +250,7 @@ def test_a_replacement_that_trains_is_told_of_once() -> None:
     coordinator = Coordinator(2, 0, restarts=1)
     effects(coordinator, wrap(0), wrap(1), steps(1), steps(1), died(1, -9))
     told = effects(coordinator, steps(1), steps(1), steps(1), steps(0))
-    assert told == [Tell("back", "worker 1 trains again", "worker", 1)]
+    assert told == [ShowMessage("back", "worker 1 trains again", "worker", 1)]
 
 
 def test_others_deaths_are_no_business_of_ones_own() -> None:
@@ -280,7 +282,7 @@ def test_a_newcomer_that_wraps_something_else_aborts() -> None:
 def test_the_others_go_on_while_they_are_enough() -> None:
     coordinator = Coordinator(4, 0, min_workers=2)
     told, given_up = effects(coordinator, died(3, -9))
-    assert isinstance(told, Tell)
+    assert isinstance(told, ShowMessage)
     assert told.text.endswith("; the other 3 go on without it")
     assert given_up == GiveUp(3)
     assert GiveUp(2) in coordinator.handle(died(2, -9))
@@ -290,12 +292,12 @@ def test_the_others_go_on_while_they_are_enough() -> None:
 
 
 def test_a_lost_worker_elsewhere_is_waited_for_once() -> None:
-    gone = MessageCame("worker", 1, messages.Failed("WorkersLost", "worker 1 is lost"))
-    late = MessageCame("worker", 1, messages.Failed("NotBack", "worker 1 has not come within 60 s"))
+    gone = MessageReceived("worker", 1, messages.Failed("WorkersLost", "worker 1 is lost"))
+    late = MessageReceived("worker", 1, messages.Failed("NotBack", "worker 1 has not come within 60 s"))
     coordinator = Coordinator(2, 0, restarts=3, min_workers=1)
     assert effects(coordinator, gone, died(1, 1))[-1] == Replace(1)
     told, given_up = effects(coordinator, late, died(1, 1))
-    assert isinstance(told, Tell)
+    assert isinstance(told, ShowMessage)
     assert told.text == "worker 1 has not come within 60 s; the other goes on without it"
     assert given_up == GiveUp(1)
 
@@ -316,24 +318,24 @@ def test_the_run_is_done_when_those_that_are_left_have_ended() -> None:
 def test_what_a_script_raises_once_is_told_once_and_forgiven_and_twice_is_not() -> None:
     coordinator = Coordinator(2, 0, restarts=3)
     effects(coordinator, wrap(0), wrap(1), steps(1), steps(1))
-    assert coordinator.handle(MessageCame("worker", 1, SAID)) == [Tell("raised", SAID.what, "worker", 1)]
+    assert coordinator.handle(MessageReceived("worker", 1, SAID)) == [ShowMessage("raised", SAID.what, "worker", 1)]
     told, replaced = coordinator.handle(died(1, 1))
-    assert told == Tell("died", "worker 1 has ended; another takes its place", "worker", 1)
+    assert told == ShowMessage("died", "worker 1 has ended; another takes its place", "worker", 1)
     assert replaced == Replace(1)
-    assert the_abort(coordinator.handle(MessageCame("worker", 1, SAID))).failure == SAID
+    assert the_abort(coordinator.handle(MessageReceived("worker", 1, SAID))).failure == SAID
 
 
 def test_what_a_script_raises_at_its_start_is_told_at_once() -> None:
     coordinator = Coordinator(2, 0, restarts=3)
     effects(coordinator, wrap(0), wrap(1), steps(1))
-    assert the_abort(coordinator.handle(MessageCame("worker", 1, SAID))).failure == SAID
+    assert the_abort(coordinator.handle(MessageReceived("worker", 1, SAID))).failure == SAID
 
 
 def test_nobody_is_replaced_once_the_user_has_asked_for_the_end() -> None:
     coordinator = Coordinator(2, 0, restarts=3)
     allocated, told = effects(coordinator, wrap(0), wrap(1), messages.Interrupt(1), messages.Interrupt(1))
     assert allocated == Allocate(wrap(0).message, False, (0, 1))
-    assert isinstance(told, Tell)
+    assert isinstance(told, ShowMessage)
     assert told.kind == "interrupt"
     assert coordinator.handle(died(1, -9))[1:] == [GiveUp(1)]
     assert coordinator.handle(died(0, -9))[1:] == [GiveUp(0), StopServers()]
@@ -345,7 +347,7 @@ def test_a_run_that_was_over_when_ctrl_c_came_was_not_interrupted(reasons: list[
     coordinator = Coordinator(2, 0)
     effects(coordinator, messages.Interrupt(1))
     for rank, reason in enumerate(reasons):
-        coordinator.handle(MessageCame("worker", rank, messages.Ended(reason)))
+        coordinator.handle(MessageReceived("worker", rank, messages.Ended(reason)))
     effects(coordinator, finished(0), finished(1))
     assert coordinator.was_interrupted == ("interrupted" in reasons)
 
@@ -356,7 +358,7 @@ EVENTS = st.one_of(
     st.builds(finished, RANKS),
     st.builds(died, RANKS, st.sampled_from([0, 1, -9])),
     st.builds(lambda rank: messages.Exited("server", rank, 5, 0), st.integers(0, 1)),
-    st.builds(lambda rank: MessageCame("worker", rank, SAID), RANKS),
+    st.builds(lambda rank: MessageReceived("worker", rank, SAID), RANKS),
 )
 
 
@@ -366,7 +368,7 @@ def test_whatever_happens_at_most_one_failure_is_told(
 ) -> None:
     found = effects(Coordinator(3, 2, restarts=restarts, min_workers=least), *events)
     assert len(aborts(found)) <= 1
-    told = [effect for effect in found if isinstance(effect, Tell) and effect.kind == "failed"]
+    told = [effect for effect in found if isinstance(effect, ShowMessage) and effect.kind == "failed"]
     assert len(told) == len(aborts(found))
 
 
@@ -374,7 +376,7 @@ POISONED = messages.Failed("Poisoned", "worker 1: the gradient of step 7 was not
 
 
 def out(rank: int) -> list[CoordinatorEvent]:
-    return [MessageCame("worker", rank, POISONED), died(rank, 1)]
+    return [MessageReceived("worker", rank, POISONED), died(rank, 1)]
 
 
 def test_who_is_out_for_its_gradients_is_replaced_as_often_as_one_that_dies_whether_it_gets_on_or_not() -> None:
@@ -382,7 +384,7 @@ def test_who_is_out_for_its_gradients_is_replaced_as_often_as_one_that_dies_whet
     for _ in range(2):
         effects(coordinator, steps(1), steps(1), steps(1))
         told, replaced = effects(coordinator, *out(1))
-        assert told == Tell("died", f"{POISONED.what}; another takes its place", "worker", 1)
+        assert told == ShowMessage("died", f"{POISONED.what}; another takes its place", "worker", 1)
         assert replaced == Replace(1)
     effects(coordinator, steps(1), steps(1), steps(1))
     assert the_abort(effects(coordinator, *out(1))) == Abort("worker", 1, POISONED)
@@ -395,8 +397,8 @@ def test_who_is_out_and_not_replaced_is_given_up_where_enough_are_left() -> None
 # --- workers that are added, and leave ---
 
 
-def joined(rank: int) -> MessageCame:
-    return MessageCame("worker", rank, messages.Joined(1))
+def joined(rank: int) -> MessageReceived:
+    return MessageReceived("worker", rank, messages.Joined(1))
 
 
 def test_added_workers_come_to_the_lowest_places_and_the_highest_leave() -> None:
@@ -421,7 +423,7 @@ def test_a_wrap_waits_for_who_is_added_and_not_for_who_leaves() -> None:
 def test_who_has_left_when_asked_to_is_no_loss_and_may_come_again() -> None:
     coordinator = Coordinator(2, 0, restarts=0)
     effects(coordinator, wrap(0), wrap(1), messages.Scale(1), finished(1))
-    assert coordinator.handle(died(1)) == [Tell("leave", "worker 1 has left; 1 goes on", "worker", 1)]
+    assert coordinator.handle(died(1)) == [ShowMessage("leave", "worker 1 has left; 1 goes on", "worker", 1)]
     assert coordinator.handle(messages.Scale(2)) == [AddProcess(1)]
     effects(coordinator, messages.Scale(1), messages.Scale(2), finished(1))
     assert coordinator.handle(died(1))[-1] == AddProcess(1)
@@ -435,7 +437,7 @@ def test_who_dies_while_it_is_asked_to_leave_is_replaced() -> None:
 
 def test_one_that_is_added_and_cannot_start_is_no_end_of_the_run() -> None:
     coordinator = Coordinator(1, 0, restarts=3)
-    effects(coordinator, wrap(0), messages.Scale(2), MessageCame("worker", 1, SAID))
+    effects(coordinator, wrap(0), messages.Scale(2), MessageReceived("worker", 1, SAID))
     found = coordinator.handle(died(1, 1))
     assert found[-1] == GiveUp(1)
     assert not aborts(found)
@@ -447,19 +449,19 @@ def test_servers_are_wished_for_with_workers_or_alone() -> None:
     effects(coordinator, wrap(0))
     assert coordinator.handle(messages.Scale(2, 2)) == [
         AddProcess(1),
-        SetServers(crew_word(0, 1), 2),
+        SetServers(server_group_word(0, 1), 2),
         AddProcess(1, "server"),
     ]
-    there = coordinator.handle(MessageCame("server", 1, messages.Joined(0)))
-    assert there[-1] == SetServers(crew_word(1, 2), 2)
-    assert coordinator.handle(messages.Scale(servers=1)) == [SetServers(crew_word(2, 1), 1)]
+    there = coordinator.handle(MessageReceived("server", 1, messages.Joined(0)))
+    assert there[-1] == SetServers(server_group_word(1, 2), 2)
+    assert coordinator.handle(messages.Scale(servers=1)) == [SetServers(server_group_word(2, 1), 1)]
     left = coordinator.handle(died(1, 0, "server"))
-    assert left == [Tell("leave", "server 1 has left; 1 goes on", "server", 1)]
+    assert left == [ShowMessage("leave", "server 1 has left; 1 goes on", "server", 1)]
     assert coordinator.wanted_servers == 1
 
 
 @pytest.mark.parametrize(
-    "event", [finished(1), messages.Interrupt(1), MessageCame("worker", 0, messages.Ended("2 epochs"))]
+    "event", [finished(1), messages.Interrupt(1), MessageReceived("worker", 0, messages.Ended("2 epochs"))]
 )
 def test_no_worker_can_be_added_to_a_run_that_is_ending(event: CoordinatorEvent) -> None:
     coordinator = Coordinator(2, 0)

@@ -35,7 +35,7 @@ MESSAGES: st.SearchStrategy[Any] = st.one_of(
     st.builds(messages.Fork, TEXT, NUMBER, DATA),
     st.builds(messages.Forked, TEXT, NUMBER, NUMBER),
     st.builds(messages.Exited, TEXT, NUMBER, NUMBER, st.integers(-64, 255)),
-    st.builds(messages.ZygoteReady, st.dictionaries(TEXT, TEXT, max_size=3)),
+    st.builds(messages.ForkserverReady, st.dictionaries(TEXT, TEXT, max_size=3)),
 )
 STREAMS = st.lists(st.tuples(MESSAGES, st.integers(0, 16)), max_size=8)
 

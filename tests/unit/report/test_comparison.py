@@ -64,7 +64,7 @@ def test_no_way_is_advised_if_seeds_differ_more_than_ways(tmp_path: Path) -> Non
         for seed, step_s in enumerate(times)
     ]
     found = compare(runs)
-    assert [len(courses) for courses in found.ways.values()] == [2, 2]
+    assert [len(curves) for curves in found.ways.values()] == [2, 2]
     assert advice(found).startswith("no clear winner: async and sync reach")
     assert "use sync" in advice(found)
 
@@ -78,7 +78,7 @@ def test_runs_share_a_row_only_if_nothing_but_the_seed_differs(tmp_path: Path) -
         a_run(tmp_path, losses),
         a_run(tmp_path, losses),
     ]
-    assert {name: len(courses) for name, courses in compare(runs).ways.items()} == {
+    assert {name: len(curves) for name, curves in compare(runs).ways.items()} == {
         "sync, no arguments, 1 worker": 2,
         "sync, --lr 0.1, 2 workers": 1,
         "sync, no arguments, 2 workers": 1,

@@ -92,8 +92,8 @@ def made(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "trackio", module)
 
 
-def sent(folder: Path) -> list[Any]:
-    return [msgspec.json.decode(line) for line in (folder / "sent.jsonl").read_bytes().splitlines()]
+def sent(directory: Path) -> list[Any]:
+    return [msgspec.json.decode(line) for line in (directory / "sent.jsonl").read_bytes().splitlines()]
 
 
 @pytest.mark.usefixtures("made")
@@ -134,7 +134,7 @@ def test_a_slow_tracker_is_not_said_to_have_failed(monkeypatch: pytest.MonkeyPat
         may_return.wait()
 
     monkeypatch.setattr(sys.modules["trackio"].Run, "log", log)
-    monkeypatch.setattr(trackers, "_MOST_STEPS", 3)
+    monkeypatch.setattr(trackers, "_MAX_STEPS", 3)
     run = Played("trackio")
     run.step()
     is_busy.wait()

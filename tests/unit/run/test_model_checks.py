@@ -11,7 +11,7 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.engine.advice.model_checks import check_states
+from paceline.core.advice.model_checks import check_states
 from tests.support.jobs.driver import run_job
 
 WINDOWS = torch.randn(8, 5, 3, 1, generator=torch.Generator().manual_seed(0), dtype=torch.float64)

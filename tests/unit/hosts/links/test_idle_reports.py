@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from paceline.engine.process.activity import Activity
 from paceline.hosts.links.idle_reports import IdleTime
+from paceline.system.process_stats import Activity
 
 
 def used(cpu_s: float, size_bytes: int = 0) -> Activity:

@@ -7,21 +7,21 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
-from paceline.hosts.links.worker_link import Asked, Line
-from paceline.network.link_ends import Received
-from paceline.protocol.hosts import mirrors, remote_messages
-from paceline.protocol.hosts.mirrors import Follow
+from paceline.hosts.links.worker_link import Asked, ProxyChannel
+from paceline.network.link_events import Received
+from paceline.protocol.hosts import mirror_messages, remote_messages
+from paceline.protocol.hosts.mirror_messages import ApplyStep
 
 ASKED: list[Asked] = [
-    remote_messages.Show(),
-    remote_messages.Keep(None),
-    remote_messages.Fill(),
+    remote_messages.GetScriptState(),
+    remote_messages.SetScriptState(None),
+    remote_messages.GetInitialParameters(),
     remote_messages.Final(),
-    remote_messages.Where(),
+    remote_messages.GetCallSite(),
     remote_messages.KeepServedRows(1, {}),
-    mirrors.SendAverage(0, 1, [1.0]),
-    mirrors.SendOwn(0),
-    mirrors.Close(0, Follow(1, 0, [], b"")),
+    mirror_messages.SendAverage(0, 1, [1.0]),
+    mirror_messages.SendOwn(0),
+    mirror_messages.CommitStep(0, ApplyStep(1, 0, [], b"")),
 ]
 
 
@@ -32,9 +32,9 @@ def test_these_are_all() -> None:
 @pytest.mark.parametrize("asked", ASKED, ids=lambda asked: type(asked).__name__)
 def test_what_a_proxy_asks_reaches_a_worker_that_waits(asked: Asked) -> None:
     link: Any = None
-    line, heeded = Line(0), list[Asked]()
-    for message in (asked, remote_messages.Answer(remote_messages.Status())):
+    line, heeded = ProxyChannel(0), list[Asked]()
+    for message in (asked, remote_messages.RpcResponse(remote_messages.Status())):
         come = msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=remote_messages.Any_)
-        line.mail.events.put(Received(link, come, None))
+        line.inbox.events.put(Received(link, come, None))
     line.answer(heeded.append)
     assert heeded == [asked]

@@ -14,10 +14,10 @@ from paceline.config import Job
 from paceline.errors import ConfigError, HostError, PacelineError, kind_of
 from paceline.hosts.servers import spec_checks
 from paceline.hosts.servers.remote_server_proxy import _Proxy
-from paceline.network.link_ends import PeerConnected, Received
+from paceline.network.link_events import PeerConnected, Received
 from paceline.protocol import messages
 from paceline.protocol.frame import FrameError
-from paceline.protocol.hosts import mirrors, remote_messages, server_ranges
+from paceline.protocol.hosts import mirror_messages, remote_messages, server_ranges
 from paceline.protocol.hosts.link_session import InvalidMessage, Peer
 from tests.fuzz import server_messages
 from tests.fuzz.server_messages import AT_WORKER, COORDINATOR, LOG, PROXY, ROUNDS, STRANGER
@@ -50,7 +50,7 @@ def rows(index: int, *numbers: int, count: int | None = None) -> list[Said]:
 def step(*sources: tuple[int, float, float, bytes], number: int = 1, index: int = 0, settings: bytes = b"") -> Said:
     return (
         COORDINATOR,
-        server_ranges.SyncStep(index, mirrors.Follow(number, 0, list(sources), settings or ROUNDS.settings)),
+        server_ranges.SyncStep(index, mirror_messages.ApplyStep(number, 0, list(sources), settings or ROUNDS.settings)),
         b"",
     )
 
@@ -150,7 +150,7 @@ def test_an_unexpected_message_ends_the_link(said: Said, why: str) -> None:
 @pytest.mark.parametrize(
     ("sender", "message"),
     [
-        (FIRST, server_ranges.SyncStep(0, mirrors.Follow(1, 0, [ONE], b""))),
+        (FIRST, server_ranges.SyncStep(0, mirror_messages.ApplyStep(1, 0, [ONE], b""))),
         (FIRST, server_ranges.SetValues(0, 0)),
         (FIRST, remote_messages.RunEnded("over")),
         (FIRST, server_ranges.Stepped(0, 1)),

@@ -21,8 +21,8 @@ from paceline.protocol.hosts.link_session import (
     SendWindow,
     SessionLost,
     admit,
-    mistaken,
     retry_in_s,
+    validate_hello,
 )
 
 # What may happen to a session: a message is sent, written, arrives, arrives twice; an acknowledgement is written,
@@ -189,11 +189,11 @@ def hello(**changes: Any) -> Hello:
     ],
 )
 def test_a_hello_that_makes_no_sense_is_told_why(changes: dict[str, Any], says: str) -> None:
-    assert says in (mistaken(hello(**changes)) or "")
+    assert says in (validate_hello(hello(**changes)) or "")
 
 
 def test_a_proper_hello_is_admitted() -> None:
-    assert mistaken(hello()) is None
+    assert validate_hello(hello()) is None
     assert admit(hello(), "a", None) is None
 
 

@@ -1,4 +1,4 @@
-"""Claims about reducers of averages, in protocol/hosts/reducer_shares.py: how values are shared out, and what is
+"""Claims about reducers of averages, in protocol/hosts/reduce_scatter.py: how values are shared out, and what is
 averaged when."""
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paceline.protocol.hosts.link_session import InvalidMessage
-from paceline.protocol.hosts.reducer_shares import ArrivedGradients, cut, share
+from paceline.protocol.hosts.reduce_scatter import ArrivedGradients, cut, share
 
 CELLS = (0, 2, 3)  # cell 1 is so small that this reducer has no share of it
 

@@ -1,0 +1,120 @@
+"""``paceline export flower``: writes a Flower app whose clients run the script."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+
+from paceline.cli.commands.export import flags_of, name_of, quoted
+from paceline.cli.parsing.options import Flags, resolve, whole_number
+from paceline.cli.parsing.script import resolve_script
+from paceline.config import Job
+from paceline.errors import HostError, UsageError
+
+_LONGEST_NAME = 32  # Flower refuses longer names of apps
+_TEMPLATES = Path(__file__).parents[2] / "extensions" / "federated" / "flower"
+_SET_BY_APP = ("begin_with", "leave", "epochs", "steps", "run_dir")  # the Flower app sets these options itself
+
+
+def export_flower(arguments: Sequence[str], flags: Flags) -> int:
+    """Writes a folder with a Flower app, and returns the exit code. Raises UsageError, HostError."""
+    settings = resolve(flags, os.environ)
+    program = resolve_script(arguments, settings)
+    if program.path.suffix != ".py":
+        raise UsageError(f"{str(program.path)!r} is not a Python file", why="Flower runs a copy of the script")
+    clients, rounds = whole_number(flags, "clients", 2), whole_number(flags, "rounds", 3)
+    for name, value in (("clients", clients), ("rounds", rounds)):
+        if value < 1:
+            raise UsageError(f"{name} is {value}; it must be 1 or more", options={name: 3})
+    least = whole_number(flags, "clients_at_least", clients)
+    if not 1 <= least <= clients:
+        raise UsageError(
+            f"--clients-at-least is {least}, and there are {clients} clients", options={"clients_at_least": clients}
+        )
+    job = Job(name=program.name, **settings.values)
+    if job.steps is not None:
+        what = "--steps does not work with Flower: in each round, a client trains for a number of epochs"
+        raise UsageError(what, options={"steps": None, "epochs": 1})
+    directory = Path(flags.get("output") or f"{name_of(job.name)}-flower").absolute()
+    given = [option for option, source in settings.sources.items() if source != "default" and option not in _SET_BY_APP]
+    leave = Path(job.leave).absolute() if job.leave else directory / "trained.safetensors"
+    values: dict[str, object] = {
+        "arguments": shlex.join(program.args),
+        "options": shlex.join(flags_of(job, given)),
+        "clients": clients,
+        "clients-at-least": least,
+        "rounds": rounds,
+        "epochs": job.epochs or 1,
+        "begin-with": str(Path(job.begin_with).absolute()) if job.begin_with else "",
+        "leave": str(leave),
+    }
+    readme = (_TEMPLATES / "README.md").read_text(encoding="utf-8").replace("CLIENTS", str(clients))
+    readme = readme.replace("LEAVE", leave.name if leave.parent == directory else str(leave))
+    try:
+        directory.mkdir(parents=True)
+        (directory / "pyproject.toml").write_text(_project(name_of(job.name), values), encoding="utf-8")
+        (directory / "README.md").write_text(readme, encoding="utf-8")
+        for name in ("client_app.py", "server_app.py"):
+            shutil.copyfile(_TEMPLATES / name, directory / name)
+        shutil.copyfile(program.path, directory / "train.py")
+    except FileExistsError:
+        raise UsageError(
+            f"{directory} already exists", options={"output": f"{flags.get('output') or directory.name}-2"}
+        ) from None
+    except OSError as error:
+        raise HostError(f"{directory} cannot be written: {error.strerror}") from None
+    print(f"{directory} contains the app. Its README.md says how to run it, first on this machine.")
+    return 0
+
+
+def _project(name: str, values: dict[str, object]) -> str:
+    """Returns the text of pyproject.toml."""
+    toml = {key: quoted(value) for key, value in values.items()}
+    short = name[: _LONGEST_NAME - len("-flower")].rstrip("-")
+    return f"""[project]
+name = "{short}-flower"
+version = "1.0.0"
+description = "Federated training of {name}"
+# Flower would install these packages on every node. Install paceline there yourself.
+dependencies = []
+
+[tool.flwr.app]
+publisher = "paceline"
+
+[tool.flwr.app.components]
+serverapp = "server_app:app"
+clientapp = "client_app:app"
+
+[tool.flwr.app.config]
+clients = {toml["clients"]}
+clients-at-least = {toml["clients-at-least"]} # a round waits for this number of connected clients, and uses all
+rounds = {toml["rounds"]}
+round-timeout-s = 3600 # after this time, a round ends without the clients that have not answered
+begin-with = {toml["begin-with"]} # file on the server with the first weights; "": the script creates them
+leave = {toml["leave"]} # file on the server to which it writes the weights after each round
+keep-rounds = false # true: also write a file for each round, with its number in the name
+
+# How each client runs the script
+epochs = {toml["epochs"]} # in each round
+options = {toml["options"]} # of `paceline run`
+arguments = {toml["arguments"]} # the script's own
+
+# Evaluation after each round, by the script's code after its training loop (see README.md)
+fraction-evaluate = 0.0 # share of the clients that evaluate; 1.0 for all
+evaluate-on-server = false
+
+# How the server averages: FedAvg, FedProx, FedAdam, FedAdagrad, FedYogi, FedAvgM, FedMedian, FedTrimmedAvg, Krum,
+# MultiKrum or Bulyan
+strategy = "FedAvg"
+strategy-options = "" # arguments of Flower's class, as "eta=0.01 tau=0.001" for FedAdam
+proximal-mu = 0.0 # mu of FedProx, for clients with different kinds of data. The script must add the term to its loss.
+
+# Differential privacy: the trained model hides whether a client took part. The server still sees every update.
+clipping-norm = 0.0 # largest norm of a client's update; 0: no privacy. Above 0, all clients have the same weight.
+noise = 0.0 # standard deviation of the noise, as a multiple of clipping-norm; 1.0 or more for strong privacy
+delta = 1e-5
+max-epsilon = 0.0 # training stops before epsilon exceeds this; 0: no limit
+"""

@@ -1,0 +1,312 @@
+"""Defines the options of a run, and collects their values from flags, environment variables and the --config file.
+
+A flag (``--workers``) wins over a variable (``PACELINE_WORKERS``), and a variable over the file.
+"""
+
+from __future__ import annotations
+
+import difflib
+import os
+import shlex
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Any, TypeAlias
+
+from paceline import config_file
+from paceline.config import (
+    ASSIGNMENTS,
+    CODECS,
+    COMPENSATION,
+    MAX_PROFILED,
+    NEVER,
+    OLD_OPTION,
+    TRACKERS,
+    Job,
+)
+from paceline.config_values import seconds_of
+from paceline.errors import UsageError, warning
+from paceline.paces import parse_pace
+from paceline.starters.ssh.ssh_hosts import host_of_each
+
+# Help texts: maps the title of each group in ``--help`` to its options and their descriptions. The key "" holds the
+# description of the group itself. docs/cli.md must have the same descriptions.
+OptionTable: TypeAlias = Mapping[str, Mapping[str, str]]
+# The options on a command line: ``{"run_dir": "runs", "json": True}`` for ``--run-dir runs --json``
+Flags: TypeAlias = Mapping[str, Any]
+
+JOB_OPTIONS: OptionTable = {
+    "Common": {
+        "--workers, -n N": "number of worker processes; with `paceline run` also auto: the best, measured [default: 2]",
+        "--pace MODE": "synchronization mode: sync, quorum:K (first K gradients), bounded:S (at most S steps apart), "
+        "async, async:H, local:H (average every H steps), local:H:nesterov (DiLoCo); with `paceline run` also "
+        "auto: sync or async [default: sync]",
+        "--epochs N": "stop after N epochs [default: when the script ends]",
+        "--steps N": "stop after N steps [default: when the script ends]",
+        "--run-dir DIR": "folder in which each run gets its own folder [default: runs]",
+    },
+    "Checkpoints and failures": {
+        "--checkpoint-every N": "save a checkpoint every N steps, or every 30s, 5m, 2h; never: only at a signal "
+        "[default: every 1 to 30 minutes]",
+        "--keep N": "number of checkpoints to keep, also when the run is done [default: 2 while it trains]",
+        "--restarts N": "replace a worker that dies, at most N times in a row without progress [default: 3]",
+        "--min-workers N": "keep training while at least N workers are left [default: all; 1 with --hosts]",
+        "--hang-timeout S": "replace a worker that blocks the others for S seconds [default: 600]",
+    },
+    "Restarted scripts": {
+        "--save-variables MB": "restore up to MB megabytes of the script's variables after a failure or a resume; "
+        "0: none [default: 256]",
+        "--allow-changes": "resume although the data or the job differs from the checkpoint's in a way that may spoil "
+        "the result [default: off]",
+    },
+    "Stopping": {
+        "--until-loss X": "stop when the loss reaches X [default: off]",
+        "--patience N": "stop after N loss checks without improvement, one every 100 steps and after each epoch "
+        "[default: off]",
+    },
+    "Data": {
+        "--data WHERE": "shared: every worker can read all data; own: each worker has its own part; served: worker 0 "
+        "sends batches to all workers [default: shared]",
+        "--assign HOW": f"how samples are divided among workers: {', '.join(ASSIGNMENTS)} [default: "
+        "lease at bounded and async, else round_robin]",
+        "--begin-with FILE": "start from the weights in this safetensors file [default: the script's own]",
+        "--leave FILE": "write the trained weights to this safetensors file [default: none]",
+        "--apart NAMES": "tables in run.columns that are each read by a separate process: weather,airport [default: "
+        "none]",
+        "--party NAME=KEY": "train with another data owner, who has table NAME and the same key file KEY (see paceline "
+        "join); for several: A=KEY,B=KEY",
+    },
+    "Tuning": {
+        "--layout HOW": "pipeline:S splits each worker's model by layers over S processes; pipeline:S:M uses M "
+        "micro-batches, otherwise up to 4 [default: none]",
+        "--threads N": "number of torch threads in each process [default: cores / processes, at most OMP_NUM_THREADS; "
+        "1 with --batches-per-step]",
+        "--seed N": "seed for torch, numpy, random and the order of samples [default: 0]",
+        "--clip X": "clip the global gradient norm to X [default: off]",
+        "--split-batches": "divide each batch of the script among the workers: steps, schedules and the result are "
+        "those of one process (sync) [default: off]",
+        "--batches-per-step V": "make each step of V batches, whichever workers compute them: the weights have the "
+        "same bits with any number of workers (sync) [default: one batch of each worker]",
+        "--audit SHARE": "in this fraction of the steps, let a second worker compute a batch again, and name a worker "
+        "that computes wrongly: 0.01 (sync) [default: 0]",
+        "--check-first-step HOW": "if several workers will not train as one process: warn, error (end the run) or off "
+        "[default: warn]",
+        "--balance": "give slower workers smaller parts of each global batch; the result stays the same (sync) "
+        "[default: off]",
+        "--slow W:Nx": "hold worker W back to 1/N of its speed, to try out unequal workers: 1:3x [default: none]",
+        "--staleness-damping": "divide the learning rate by each gradient's staleness (bounded, async) [default: off]",
+        "--compensate LAMBDA": "correct stale gradients by delay compensation; the paper uses 0.04 (bounded, async) "
+        "[default: off]",
+    },
+    "Servers and scaling": {
+        "--servers K": "number of parameter servers [default: 0, workers update the parameters]",
+        "--adapt NUMBERS": "what may change during the run to make it faster: workers, servers, pace (S of bounded:S, "
+        "H of local:H); separate several by commas; workers:8 means at most 8 [default: workers with --workers auto]",
+        "--max-workers N": "limit for `paceline scale --workers` [default: 2 x workers, at least 8]",
+        "--max-servers K": "limit for `paceline scale --servers` [default: 2 x servers]",
+    },
+    "Several machines": {
+        "": "These are for --hosts and --engine ray. Under torchrun, set environment variables instead: "
+        "PACELINE_CODEC=int4",
+        "--hosts LIST": "start a worker on each of these machines over SSH: localhost,10.0.0.7; HOST:N starts N there "
+        "[default: none]",
+        "--standby WHO": "with --hosts, auto: the next machine continues the run if this one is lost; none: nobody "
+        "does [default: auto]",
+        "--engine ENGINE": "local: start workers on this machine; ray: on a Ray cluster [default: local]",
+        "--ray-address ADDRESS": "address of the Ray cluster [default: the one Ray finds, else a new one here]",
+        "--gpus N": "GPUs that Ray gives each worker; with 0.5, two workers share one [default: 0]",
+        "--codec HOW": f"compress gradients between machines: {', '.join(CODECS)} [default: none]",
+        "--interface WHICH": "network that workers connect to: interface name, address or subnet [default: "
+        "the one that SSH or Ray uses]",
+        "--port N": "first port for workers to connect to; each worker needs one, --hosts one more [default: any free]",
+        "--insecure": "connect without encryption and authentication [default: off]",
+        "--server-hosts N": "number of machines for the parameter servers; own or own:N: 1 or N machines without "
+        "workers [default: one per server with Ray, else 1]",
+        "--return-timeout S": "wait S seconds for a lost worker to reconnect [default: 60]",
+    },
+    "Output": {
+        "--track NAMES": f"send the loss, the speed and what run.log gets to {', '.join(TRACKERS)}; separate several "
+        "by commas [default: none]",
+        "--watch-gradients N": "record each layer's gradient norm every N steps, and warn before it vanishes or "
+        "explodes [default: off]",
+        "--profile N": f"record what each worker does in N steps, at most {MAX_PROFILED}, in a file for "
+        "https://ui.perfetto.dev [default: off]",
+    },
+}
+
+
+def flag(option: str) -> str:
+    return "--" + option.replace("_", "-")
+
+
+def variable(option: str) -> str:
+    return "PACELINE_" + option.upper()
+
+
+def descriptions(table: OptionTable) -> dict[str, str]:
+    """Returns all options of the table without their groups: ``{"--workers, -n N": "number of ..."}``."""
+    return {typed: text for options in table.values() for typed, text in options.items() if typed}
+
+
+def flag_and_value(typed: str) -> tuple[str, str]:
+    """Returns ``("--workers", "N")`` for ``--workers, -n N``, and ``("--json", "")`` for ``--json``."""
+    flag, *rest = typed.replace(",", "").split(" ")
+    return flag, next((word for word in rest if not word.startswith("-")), "")
+
+
+_DESCRIPTIONS = {
+    flag_and_value(typed)[0][2:].replace("-", "_"): text for typed, text in descriptions(JOB_OPTIONS).items()
+}
+OPTIONS = (*_DESCRIPTIONS, OLD_OPTION)
+SWITCHES = ("dry_run", "quiet", "json")
+_OTHER_VARIABLES = ("config", "resume", "job_key", "job_key_file", "groups", "devices")
+
+
+@dataclass(frozen=True)
+class RunOptions:
+    """The options of a run. ``sources`` has the flag, variable or file that set each option, or "default"."""
+
+    values: Mapping[str, Any]
+    sources: Mapping[str, str]
+    script: str | None = None  # path of the script, if the --config file names one
+    args: tuple[str, ...] = ()
+
+    def job(self, name: str) -> Job:
+        return Job(name=name, **self.values)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShowFlags:
+    """The options that decide what a command prints."""
+
+    dry_run: bool = False
+    quiet: bool = False
+    json: bool = False
+    all: bool = False
+
+
+def default_text(option: str) -> str:
+    return _DESCRIPTIONS[option].partition(" [default: ")[2].removesuffix("]")
+
+
+def resolve(
+    flags: Flags,
+    environment: Mapping[str, str],
+    config: str | None = None,
+    defaults: Mapping[str, object] | None = None,
+) -> RunOptions:
+    """Collects the values of all options. ``config``: path of a config.toml. ``defaults``: values for options that are
+    not set. Raises UsageError, ConfigError."""
+    config = config or flags.get("config") or environment.get(variable("config")) or None
+    file = config_file.load(Path(config)) if config else {}
+    values: dict[str, Any] = {}
+    sources: dict[str, str] = {}
+    for option in OPTIONS:
+        if option in flags:
+            values[option], sources[option] = converted(option, flags[option], flag(option)), flag(option)
+        elif in_variable := environment.get(variable(option)):
+            values[option], sources[option] = converted(option, in_variable, variable(option)), variable(option)
+        elif option in file:
+            values[option], sources[option] = file[option], str(config)
+        else:
+            sources[option] = "default"
+            if defaults and option in defaults:
+                values[option] = defaults[option]
+    if values.get("hosts") and values.get("engine", "local") in ("local", "ssh"):
+        workers = len(host_of_each(values["hosts"]))
+        values |= {"engine": "ssh", "workers": workers, "max_workers": workers}
+    if isinstance(values.get("server_hosts"), str):  # `--server-hosts own` also sets servers_apart
+        sources[OLD_OPTION] = sources["server_hosts"]
+    script, args = file.get("script"), file.get("args", ())
+    assert script is None or isinstance(script, str)
+    assert isinstance(args, tuple)
+    return RunOptions(values, sources, script, args)
+
+
+def notes_of_variables(environment: Mapping[str, str]) -> list[str]:
+    """Returns a warning for each unknown variable that begins with PACELINE_."""
+    known = [variable(name) for name in (*OPTIONS, *SWITCHES, *_OTHER_VARIABLES)]
+    notes = []
+    for name in sorted(environment):
+        if name.startswith(variable("")) and name not in known:
+            close = difflib.get_close_matches(name, known, n=1, cutoff=0.8)
+            fix = f"export {close[0]}={shlex.quote(environment[name])}" if close else f"unset {name}"
+            notes.append(warning(f"paceline does not know the variable {name}", fix=fix))
+    return notes
+
+
+def automatic(flags: Flags, environment: Mapping[str, str]) -> list[str]:
+    """Returns which of the options "workers" and "pace" are set to ``auto``, and so must be chosen by a benchmark."""
+    return [name for name in ("workers", "pace") if flags.get(name, environment.get(variable(name))) == "auto"]
+
+
+def run_directory(flags: Flags) -> Path:
+    return Path(flags.get("run_dir") or os.environ.get("PACELINE_RUN_DIR") or "runs")
+
+
+def whole_number(flags: Flags, option: str, otherwise: int | None = None) -> Any:
+    """Returns an option's value as a number, or ``otherwise`` if the option is not given. Raises UsageError."""
+    return converted(option, flags[option], flag(option)) if option in flags else otherwise
+
+
+def show_flags(flags: Flags, environment: Mapping[str, str]) -> ShowFlags:
+    """Returns the output options, from flags and environment variables (``PACELINE_JSON=1``). Raises UsageError."""
+    on = {name: converted(name, environment.get(variable(name), ""), variable(name)) for name in SWITCHES}
+    return ShowFlags(**{name: bool(flags.get(name)) or on.get(name, False) for name in (*SWITCHES, "all")})
+
+
+def converted(option: str, text: str | bool, source: str) -> Any:
+    """Converts an option's text to its value. ``source``: name of the flag or variable, for the error message."""
+    if isinstance(text, bool):
+        return text
+    convert, wanted, example = _KINDS.get(option, _WHOLE)
+    try:
+        return convert(text)
+    except ValueError:
+        fix = f"unset {source}" if source == variable(option) else ""
+        raise UsageError(f"{source} is {text!r}; it must be {wanted}", fix=fix, options={option: example}) from None
+
+
+def example_of(option: str) -> str:
+    """Returns a valid value of an option, to show in an error message, or "" if the value can be any text."""
+    return str(_KINDS.get(option, _WHOLE)[2])
+
+
+def _switched_on(text: str) -> bool:
+    if text.strip().lower() in ("", "0", "false", "no", "off"):
+        return False
+    if text.strip().lower() in ("1", "true", "yes", "on"):
+        return True
+    raise ValueError
+
+
+def _hosts(text: str) -> int | str:
+    return text if text.strip().lower().startswith("own") else int(text)
+
+
+def _steps_or_time(text: str) -> int | str:
+    return text if text == NEVER or seconds_of(text) else int(text)
+
+
+_Kind: TypeAlias = tuple[Callable[[str], object], str, object]  # (parser, description of valid values, an example)
+_TYPES = {field.name: str(field.type) for field in fields(Job)}
+TRUTHS = [name for name, kind in _TYPES.items() if kind == "bool"]
+_WHOLE: _Kind = (int, "a whole number", 2)
+_TEXT: _Kind = (str, "text", "")
+_KINDS: dict[str, _Kind] = {
+    **dict.fromkeys((*TRUTHS, *SWITCHES), (_switched_on, "1 or 0", True)),
+    **{name: _TEXT for name, kind in _TYPES.items() if "str" in kind},
+    "hosts": (str, "a list of machines", "localhost,10.0.0.7"),
+    **dict.fromkeys(("config", "image", "key", "kind", "output", "peer", "rate"), _TEXT),
+    "gpus": (float, "a number", 1),
+    "return_timeout": (float, "a number of seconds", 60),
+    "compensate": (float, "a number", COMPENSATION),
+    "audit": (float, "a share from 0 to 1", 0.01),
+    "clip": (float, "a number", 1.0),
+    "hang_timeout": (float, "a number of seconds", 600),
+    "checkpoint_every": (_steps_or_time, "a number of steps, a time (30s, 5m, 2h) or never", "5m"),
+    "pace": (parse_pace, "a pace", "sync"),
+    "server_hosts": (_hosts, "a whole number, own or own:N", 2),
+    "until_loss": (float, "a number", 0.1),
+    "run_dir": (Path, "a folder", "runs"),
+}

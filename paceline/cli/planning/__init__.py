@@ -1,0 +1,1 @@
+"""Measures and simulates configurations, to choose among them."""

@@ -1,0 +1,32 @@
+"""Reports a hash of a worker's first gradients. The launcher warns if two workers have computed the same ones.
+
+Equal gradients mean equal batches: the script samples its batches with the same seed on all workers, or its data set
+ignores the index.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from torch import nn
+
+from paceline.core.data.fingerprint import fingerprint_of_batch
+
+_STEPS = 4
+
+
+class FirstGradients:
+    def __init__(self, tell: Callable[[int], None], *, is_on: bool) -> None:
+        self._tell, self._marks, self._is_done = tell, list[int](), not is_on
+
+    def look(self, parameters: Sequence[nn.Parameter]) -> None:
+        """Hashes the first few nonzero gradients, then reports one hash of them all. Call it before each step."""
+        if self._is_done:
+            return
+        gradients = [p.grad for p in parameters if p.grad is not None and not p.grad.is_sparse]
+        # Skip all-zero gradients, as from a batch without a reward: they would be equal on all workers.
+        if any(map(bool, (gradient.any() for gradient in gradients))):
+            self._marks.append(fingerprint_of_batch(gradients))
+        if len(self._marks) == _STEPS:
+            self._tell(hash(tuple(self._marks)) & 2**62 - 1)
+            self._is_done = True

@@ -1,0 +1,52 @@
+"""Warns about losses that stay NaN or infinite while the gradients are finite, and ends the run after an epoch of them.
+
+A batch without labels may give such a loss once. A running mean over the epoch then stays NaN until the epoch ends.
+So only an epoch without any finite loss means that training has diverged. ``nonfinite_check.py`` checks the gradients.
+"""
+
+from __future__ import annotations
+
+import math
+
+from paceline.core.process.context import Context
+from paceline.errors import Diverged, warning
+from paceline.protocol import messages
+
+_WHY = "the gradients are finite, so training continues, but the loss does not tell what it has learnt"
+_FIX = "look for a logarithm, root or division that can get 0 or less, or for batches without labels"
+
+
+class LossWatch:
+    def __init__(self, context: Context, most: int) -> None:
+        """``most``: the number of NaN or infinite losses in a row after which worker 0 warns."""
+        self._channel, self._rank, self._most = context.channel, context.rank, most
+        self._in_a_row = 0  # number of NaN or infinite losses since the last finite one
+        self._since = 0  # step at which the current streak of NaN or infinite losses began
+        # Last epoch with a finite loss. The first logged loss initializes it to the previous epoch.
+        self._finite_epoch: int | None = None
+        self._epoch = 0  # epoch of the newest loss
+
+    def record_loss(self, loss: float, step: int, epoch: int) -> None:
+        """Records a loss that the script has logged. ``step``: the optimizer step that it belongs to."""
+        if self._finite_epoch is None:
+            self._finite_epoch = epoch - 1
+        self._epoch = epoch
+        if math.isfinite(loss):
+            self._in_a_row, self._finite_epoch = 0, epoch
+            return
+        self._in_a_row += 1
+        if self._in_a_row == 1:
+            self._since = step
+        # Only worker 0 warns: the other workers' losses are usually NaN, too.
+        if self._in_a_row == self._most and self._rank == 0:
+            what = f"the loss is NaN or infinite since step {self._since}"
+            self._channel.send(messages.UserNotice(warning(what, why=_WHY, fix=_FIX)))
+
+    def check(self) -> None:
+        """Raises Diverged if the script has logged no finite loss in a whole epoch."""
+        if self._in_a_row > self._most and self._finite_epoch is not None and self._epoch > self._finite_epoch + 1:
+            raise Diverged(
+                f"training diverged at step {self._since}: since then the loss is NaN or infinite",
+                why=f"worker {self._rank} has logged no finite loss in a whole epoch, though the gradients are finite",
+                fix=_FIX,
+            )

@@ -1,0 +1,47 @@
+"""Describes the part of a checkpoint that comes from the embedding servers (``embeddings/servers/``)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from typing import Annotated, Any, Protocol
+
+import msgspec
+
+from paceline.core.checkpoint.checkpoints import ROWS
+from paceline.core.checkpoint.safetensors import StreamedFile
+from paceline.errors import ConfigError
+from paceline.protocol.messages import Number
+
+
+class SavedRows(msgspec.Struct, frozen=True):
+    """The content of a checkpoint's ``rows.json``, which describes the embedding tables held by servers. ``tables``:
+    the tables' parameter names. ``size_bytes``: the total size of their rows.
+    """
+
+    tables: list[str] = []
+    servers: Annotated[int, msgspec.Meta(ge=1)] = 1
+    size_bytes: Number = 0
+
+    @staticmethod
+    def of(documents: Mapping[str, Any]) -> SavedRows:
+        """Reads ``rows.json`` from a checkpoint's decoded JSON files. Raises ConfigError if it is invalid."""
+        try:
+            return msgspec.convert(documents.get(ROWS, {}), SavedRows)
+        except msgspec.ValidationError as error:
+            raise ConfigError(f"the checkpoint's {ROWS}.json cannot be read: {error}") from None
+
+
+class RowHolder(Protocol):
+    """The launcher's connection to the servers that hold embedding rows."""
+
+    def serve(self, told: bytes) -> None:
+        """Handles a worker's message about the embedding servers (``messages.RowServers``). Does not block."""
+
+    def files(self, checkpoint: int, saved: SavedRows) -> AbstractContextManager[Mapping[str, StreamedFile]]:
+        """Provides the checkpoint's files of embedding rows, by name. Reading a file streams the rows from the servers,
+        with the values that they had when the checkpoint was taken. Raises HostError.
+        """
+
+    def close(self) -> None:
+        """Stops the embedding servers."""

@@ -1,0 +1,154 @@
+"""Writes and reads safetensors files without torch: here a tensor is a buffer with a dtype and a shape.
+
+The format: https://huggingface.co/docs/safetensors
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+
+import msgspec
+
+from paceline.errors import ConfigError
+
+if TYPE_CHECKING:
+    from typing_extensions import Buffer
+
+DTYPES = {
+    "float64": ("F64", 8),
+    "float32": ("F32", 4),
+    "float16": ("F16", 2),
+    "bfloat16": ("BF16", 2),
+    "float8_e4m3fn": ("F8_E4M3", 1),
+    "float8_e5m2": ("F8_E5M2", 1),
+    "float8_e4m3fnuz": ("F8_E4M3FNUZ", 1),
+    "float8_e5m2fnuz": ("F8_E5M2FNUZ", 1),
+    "complex64": ("C64", 8),
+    "int64": ("I64", 8),
+    "int32": ("I32", 4),
+    "int16": ("I16", 2),
+    "int8": ("I8", 1),
+    "uint64": ("U64", 8),
+    "uint32": ("U32", 4),
+    "uint16": ("U16", 2),
+    "uint8": ("U8", 1),
+    "bool": ("BOOL", 1),
+}
+"""The supported dtypes: torch's name -> (safetensors' name, bytes per value). The format has no complex128."""
+
+_TENSOR_CHARACTERS = 512
+_METADATA = "__metadata__"
+_HEADER_BYTES = 100_000_000  # the limit in the safetensors library
+
+
+class Tensor(NamedTuple):
+    """A tensor without torch. ``data``: a contiguous buffer with the values in C order, little-endian."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    data: Buffer
+
+
+class StreamedFile(NamedTuple):
+    """The content of a file that may be larger than memory. ``pieces`` yields its bytes in chunks, only once."""
+
+    size_bytes: int
+    pieces: Iterable[memoryview]
+
+
+class InvalidFileError(Exception):
+    """A checkpoint cannot be used. The message is the rest of a sentence that begins with the checkpoint's name."""
+
+
+class _Entry(msgspec.Struct, frozen=True):
+    """A tensor in the header of a safetensors file. Offsets are counted from the end of the header."""
+
+    dtype: str
+    shape: Annotated[tuple[Annotated[int, msgspec.Meta(ge=0)], ...], msgspec.Meta(max_length=64)]
+    data_offsets: tuple[int, int]
+
+
+def to_pieces(file: str, group: Mapping[str, Tensor], notes: Mapping[str, str] | None = None) -> list[memoryview]:
+    """Returns the content of a safetensors file as a list of buffers: the header, then the tensors' data, widest dtypes
+    first to align all values. ``notes``: metadata for the header. Raises ConfigError.
+    """
+    for name, tensor in group.items():
+        if not 1 <= len(name) <= _TENSOR_CHARACTERS or not name.isprintable() or name == _METADATA:
+            raise ConfigError(
+                f"{file} cannot hold a tensor named {name!r}",
+                fix=f"use 1 to {_TENSOR_CHARACTERS} printable characters, not {_METADATA}",
+            )
+        if tensor.dtype not in DTYPES:
+            raise ConfigError(
+                f"{file} cannot hold {name}, which is {tensor.dtype}",
+                why=f"the safetensors format has {', '.join(DTYPES)}",
+            )
+    ordered, pieces = dict(sorted(group.items(), key=lambda item: -DTYPES[item[1].dtype][1])), []
+    for name, tensor in ordered.items():
+        view = memoryview(tensor.data)
+        view = view.cast("B") if view.nbytes else memoryview(b"")  # an empty memoryview cannot be cast
+        assert len(view) == math.prod(tensor.shape) * DTYPES[tensor.dtype][1], (name, tensor.shape, len(view))
+        pieces.append(view)
+    header = header_of({name: (tensor.dtype, tensor.shape) for name, tensor in ordered.items()}, notes)
+    if len(header) - 8 > _HEADER_BYTES:
+        raise ConfigError(f"{file} cannot hold {len(group):,} tensors: their names and shapes are too long")
+    return [memoryview(header), *pieces]
+
+
+def header_of(tensors: Mapping[str, tuple[str, tuple[int, ...]]], notes: Mapping[str, str] | None = None) -> bytes:
+    """Returns the header of a safetensors file. ``tensors``: name -> (dtype, shape), in the order of their data."""
+    # Some readers reject a file without the "format" entry.
+    header: dict[str, Any] = {_METADATA: {"format": "pt", **(notes or {})}}
+    place = 0
+    for name, (dtype, shape) in tensors.items():
+        code, item_bytes = DTYPES[dtype]
+        start, place = place, place + math.prod(shape) * item_bytes
+        header[name] = {"dtype": code, "shape": shape, "data_offsets": (start, place)}
+    text = msgspec.json.encode(header)
+    text += b" " * (-len(text) % 8)
+    return len(text).to_bytes(8, "little") + text
+
+
+def read_notes(path: Path) -> dict[str, str]:
+    """Returns the metadata in the header of a safetensors file. Raises OSError, Unusable."""
+    with path.open("rb") as file:
+        length = int.from_bytes(file.read(8), "little")
+        text = file.read(length) if length <= _HEADER_BYTES else b""
+    entries = decode(path.name, msgspec.json.Decoder(dict[str, msgspec.Raw]), text)
+    notes: dict[str, str] = decode(path.name, msgspec.json.Decoder(dict[str, str]), entries.get(_METADATA, b"{}"))
+    return notes
+
+
+def parse(file: str, data: memoryview) -> dict[str, Tensor]:
+    """Returns the tensors of a safetensors file, as views of ``data``. Raises Unusable."""
+    length = int.from_bytes(data[:8], "little")
+    if not 8 + length <= len(data) or length > _HEADER_BYTES:
+        raise InvalidFileError(f"the header of {file} is incomplete")
+    entries = decode(file, msgspec.json.Decoder(dict[str, msgspec.Raw]), data[8 : 8 + length])
+    entries.pop(_METADATA, None)
+    decoder, values = msgspec.json.Decoder(_Entry), data[8 + length :]
+    codes = {code: (dtype, item_bytes) for dtype, (code, item_bytes) in DTYPES.items()}
+    tensors: dict[str, Tensor] = {}
+    place = 0
+    found = [(name, decode(file, decoder, raw)) for name, raw in entries.items()]
+    for name, entry in sorted(found, key=lambda item: item[1].data_offsets):
+        start, stop = entry.data_offsets
+        dtype, item_bytes = codes.get(entry.dtype, ("", 0))
+        if not dtype or start != place or stop - start != math.prod(entry.shape) * item_bytes or stop > len(values):
+            raise InvalidFileError(f"{file} has a wrong position for its tensor {name!r}")
+        tensors[name] = Tensor(dtype, entry.shape, values[start:stop])
+        place = stop
+    if place != len(values):
+        raise InvalidFileError(f"{file} has {len(values) - place} bytes that belong to no tensor")
+    return tensors
+
+
+def decode(file: str, decoder: msgspec.json.Decoder[Any], text: Any) -> Any:
+    """Decodes the JSON ``text`` of a file. Raises Unusable."""
+    try:
+        return decoder.decode(text)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise InvalidFileError(f"{file} cannot be decoded: {error}") from None

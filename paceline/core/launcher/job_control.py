@@ -1,0 +1,26 @@
+"""Stops a run's processes at Ctrl-Z, together with the launcher. ``fg`` and ``bg`` continue all of them."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import AbstractContextManager, nullcontext
+from types import FrameType
+
+from paceline.system.signals import handle_signals
+
+
+def paused_together(group: int) -> AbstractContextManager[None]:
+    """Makes Ctrl-Z also stop the processes of ``group``, which get no signals from the terminal. Keeps a handler that
+    the program has set, and does nothing outside of the main thread."""
+
+    def pause(number: int, frame: FrameType | None) -> None:
+        os.killpg(group, signal.SIGSTOP)
+        signal.signal(signal.SIGTSTP, signal.SIG_DFL)
+        os.kill(os.getpid(), signal.SIGTSTP)  # returns when the shell continues this process
+        signal.signal(signal.SIGTSTP, pause)
+        os.killpg(group, signal.SIGCONT)
+
+    return (
+        handle_signals([signal.SIGTSTP], pause) if signal.getsignal(signal.SIGTSTP) is signal.SIG_DFL else nullcontext()
+    )

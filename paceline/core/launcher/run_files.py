@@ -1,0 +1,80 @@
+"""Writes files of a run's directory. While the disk is full, training continues, and new lines wait for space."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from paceline.errors import HostError
+
+_MAX_KEPT_BYTES = 64_000_000
+
+
+class LineWriter:
+    """Appends lines to a file. Keeps lines that cannot be written, up to 64 MB, and tries again with the next line."""
+
+    def __init__(self, path: Path) -> None:
+        self._file = path.open("ab", buffering=0)
+        self._unwritten = bytearray()
+        self.error: OSError | None = None  # why the last write has failed
+
+    def write(self, lines: bytes) -> None:
+        if len(self._unwritten) < _MAX_KEPT_BYTES:
+            self._unwritten += lines
+        self.error = None
+        try:
+            while self._unwritten:  # on a nearly full disk, a write may be partial; the next one then raises
+                del self._unwritten[: self._file.write(self._unwritten)]
+        except OSError as error:
+            self.error = error
+
+    @property
+    def closed(self) -> bool:
+        return self._file.closed
+
+    def close(self) -> None:
+        self.write(b"")
+        self._file.close()
+
+
+def replace_file(path: Path, parts: Iterable[bytes]) -> None:
+    """Replaces a file atomically. Raises OSError."""
+    temporary = path.with_suffix(".tmp")
+    try:
+        with temporary.open("wb") as file:
+            file.writelines(parts)
+        temporary.replace(path)
+    except OSError:
+        with contextlib.suppress(OSError):
+            temporary.unlink()
+        raise
+
+
+def overwrite(path: Path, data: bytes) -> None:
+    """Replaces a small file atomically, or overwrites it in place if that fails, as on a full disk. Raises OSError."""
+    try:
+        replace_file(path, [data])
+    except OSError:
+        if not path.exists():
+            raise
+        with path.open("r+b", buffering=0) as file:
+            file.write(data)
+            file.truncate()
+
+
+def cut_to_whole_lines(path: Path) -> None:
+    """Removes an incomplete last line, which a killed launcher has left."""
+    with contextlib.suppress(FileNotFoundError):
+        os.truncate(path, path.read_bytes().rfind(b"\n") + 1)
+
+
+@contextlib.contextmanager
+def begins_in(directory: Path) -> Iterator[None]:
+    """Turns an OSError into a HostError. Wraps the first writes to the run's directory, without which no run starts."""
+    try:
+        yield
+    except OSError as error:
+        what = f"cannot write to this run's folder {directory}: {error.strerror}"
+        raise HostError(what, options={"run_dir": Path.home() / "runs"}) from None

@@ -1,0 +1,270 @@
+"""Describes where each parameter of an optimizer is stored in flat vectors.
+
+There is one flat vector per dtype, and one more per dtype for parameters with sparse gradients, which are never copied
+as a whole. Every parameter starts at a multiple of ALIGN values, so that vectorised kernels have no remainder. Workers
+compare their tables, and send them to parameter servers.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import math
+from collections.abc import Callable, Container, Iterable
+from functools import cache
+from zlib import crc32
+
+import msgspec
+import torch
+from torch import nn, optim
+from torch._subclasses import FakeTensor
+
+from paceline.errors import ConfigError
+from paceline.protocol.partition import ALIGN, padded
+
+WINDOW = "_paceline_window"  # name of the attribute that marks the weight of a ``paceline.Embedding``
+DTYPES = {
+    "float32": torch.float32,
+    "float64": torch.float64,
+    "bfloat16": torch.bfloat16,
+    "float16": torch.float16,
+    "complex64": torch.complex64,
+    "complex128": torch.complex128,
+    "int64": torch.int64,
+    "int32": torch.int32,
+    "int16": torch.int16,
+    "int8": torch.int8,
+    "uint8": torch.uint8,
+    "bool": torch.bool,
+}
+_NAMES = {dtype: name for name, dtype in DTYPES.items()}
+_ROWS = " rows"
+
+
+class ParameterEntry(msgspec.Struct, frozen=True):
+    """A parameter's location in a flat vector: ``size`` values from ``offset``, with this ``stride``.
+
+    ``row``: the length of a table's rows if the gradient is sparse (core/params/sparse_gradients.py), 0 if it is dense.
+    """
+
+    name: str
+    shape: tuple[int, ...]
+    stride: tuple[int, ...]
+    dtype: str
+    group: int
+    offset: int
+    size: int
+    row: int = 0
+
+    @property
+    def vector(self) -> str:
+        return self.dtype + _ROWS if self.row else self.dtype
+
+    @property
+    def grain(self) -> int:
+        """The parameter may be divided only at multiples of this many values, so that rows stay whole."""
+        return math.lcm(ALIGN, self.row or 1)
+
+    @property
+    def rows(self) -> int:
+        return self.size // self.row if self.row else 0
+
+
+class FlatLayout(msgspec.Struct, frozen=True):
+    """The layout of an optimizer's parameters in flat vectors. ``sizes``: each vector's padded length, by name. The
+    name is the dtype, plus " rows" for parameters with sparse gradients.
+    """
+
+    entries: tuple[ParameterEntry, ...]
+    sizes: dict[str, int]
+
+    @property
+    def numel(self) -> int:
+        return sum(entry.size for entry in self.entries)
+
+    @property
+    def dense_sizes(self) -> dict[str, int]:
+        return {vector: size for vector, size in self.sizes.items() if not vector.endswith(_ROWS)}
+
+    def offsets_bytes(self) -> dict[str, int]:
+        return lay_out(self.sizes)
+
+    def view(self, entry: ParameterEntry, vector: torch.Tensor) -> torch.Tensor:
+        """Returns a view of the parameter in its flat ``vector``, in the parameter's own shape."""
+        return vector.as_strided(entry.shape, entry.stride, vector.storage_offset() + entry.offset)
+
+
+def decode(data: bytes) -> FlatLayout:
+    """Decodes the parameter layout that another process has sent. Raises ConfigError if it is invalid."""
+    try:
+        return msgspec.msgpack.decode(data, type=FlatLayout)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise ConfigError(f"received an invalid list of parameters: {error}") from None
+
+
+def zeros(shape: tuple[int, ...], stride: tuple[int, ...], dtype: str) -> torch.Tensor:
+    return torch.empty_strided(shape, stride, dtype=DTYPES[dtype]).zero_()
+
+
+def lay_out(sizes: dict[str, int]) -> dict[str, int]:
+    """Returns each vector's offset in bytes, if all are stored one after the other. The key "" has the total size."""
+    place, offsets = 0, {}
+    for vector, size in sizes.items():
+        offsets[vector] = place
+        place += size * vector_dtype(vector).itemsize
+        place += -place % 64
+    return offsets | {"": place}
+
+
+def vector_dtype(vector: str) -> torch.dtype:
+    return DTYPES[vector.removesuffix(_ROWS)]
+
+
+def dtype_name(dtype: torch.dtype, what: str) -> str:
+    name = _NAMES.get(dtype)
+    if name is None:
+        raise ConfigError(f"{what} has dtype {dtype}; it must be one of: {', '.join(DTYPES)}")
+    return name
+
+
+def tabulate(tensors: Iterable[tuple[str, int, torch.Tensor]], with_rows: Container[int] = ()) -> FlatLayout:
+    """Lays out ``tensors``, given as (name, parameter group, tensor), in flat vectors. ``with_rows``: ids of tensors
+    with sparse gradients, which must be 2-D and contiguous. Raises ConfigError if workers cannot share a tensor.
+    """
+    entries: list[ParameterEntry] = []
+    sizes: dict[str, int] = {}
+    spans: list[tuple[int, int, str]] = []
+    for name, group, tensor in tensors:
+        if isinstance(tensor, nn.parameter.UninitializedParameter | nn.parameter.UninitializedBuffer):
+            raise ConfigError(
+                f"parameter {name} is lazy and has no shape yet",
+                fix="run one forward pass before run.wrap: model(batch)",
+            )
+        dtype = dtype_name(tensor.dtype, f"parameter {name}")
+        if tensor.layout is not torch.strided:
+            raise ConfigError(
+                f"parameter {name} has layout {tensor.layout}; it must be dense (torch.strided)",
+                fix="convert it before run.wrap: nn.Parameter(tensor.to_dense())",
+            )
+        spans.append((*_span(tensor), name))
+        shape, stride = tuple(tensor.shape), dense_stride(tensor)
+        row = shape[1] if id(tensor) in with_rows else 0
+        vector = dtype + _ROWS if row else dtype
+        offset = sizes.get(vector, 0)
+        entries.append(ParameterEntry(name, shape, stride, dtype, group, offset, tensor.numel(), row))
+        sizes[vector] = offset + padded(tensor.numel())
+    _check_apart(spans)
+    return FlatLayout(tuple(entries), sizes)
+
+
+def same_bits(a: torch.Tensor, b: torch.Tensor) -> bool:
+    """True if two tensors of the same dtype are bitwise equal. Three times as fast as torch.equal."""
+    if a.device.type != "cpu" or b.device.type != "cpu" or not (a.is_contiguous() and b.is_contiguous()):
+        return a.device == b.device and torch.equal(a, b)
+    return a.nbytes == b.nbytes and memcmp()(a.data_ptr(), b.data_ptr(), a.nbytes) == 0
+
+
+def checksum(tensor: torch.Tensor) -> int:
+    flat = tensor.detach().cpu().contiguous().view(-1)
+    return crc32(flat.view(torch.uint8).numpy().data) if flat.numel() else 0
+
+
+@cache
+def memcmp() -> Callable[[int, int, int], int]:
+    """Returns C's memcmp. Cached, since looking up the symbol takes longer than comparing 100 KB."""
+    compare = ctypes.CDLL(None).memcmp
+    compare.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
+    return compare
+
+
+def _span(tensor: torch.Tensor) -> tuple[int, int]:
+    """Returns the start and end address of a tensor's memory. If the tensor has gaps between its values, such as a
+    column of a matrix, includes only the first value. Returns (0, 0) for a FakeTensor, which has no memory."""
+    if isinstance(tensor, FakeTensor):
+        return 0, 0
+    extent = sum((n - 1) * step for n, step in zip(tensor.shape, tensor.stride(), strict=True)) + 1
+    values = extent if 0 < extent <= tensor.numel() else min(tensor.numel(), 1)
+    return tensor.data_ptr(), tensor.data_ptr() + values * tensor.element_size()
+
+
+def _check_apart(spans: list[tuple[int, int, str]]) -> None:
+    """Raises ConfigError if two parameters share memory: each would get its own copy, and the copies would diverge."""
+    last_stop, last = 0, ""
+    for start, stop, name in sorted(span for span in spans if span[0] < span[1]):
+        if start < last_stop:
+            raise ConfigError(
+                f"parameters {last} and {name} are two Parameter objects with the same memory",
+                fix="tie weights by assigning the same Parameter: decoder.weight = encoder.weight",
+            )
+        if stop > last_stop:
+            last_stop, last = stop, name
+
+
+def differences(mine: FlatLayout, other: FlatLayout, mine_is: str, other_is: str) -> str:
+    """Describes the first difference between two workers' parameter layouts. Returns "" if they are equal."""
+    for a, b in zip(mine.entries, other.entries, strict=False):
+        if a != b:
+            its, others = _described(a, b), _described(b, a)
+            if its == others:
+                return f"{a.name} has another memory layout on {mine_is} than on {other_is}"
+            return f"{its} on {mine_is}, {others} on {other_is}"
+    if len(mine.entries) != len(other.entries):
+        return f"{len(mine.entries)} parameters on {mine_is}, {len(other.entries)} on {other_is}"
+    return ""
+
+
+def _described(entry: ParameterEntry, other: ParameterEntry) -> str:
+    rows = " with sparse gradients" if entry.row else ""
+    group = f" in parameter group {entry.group}" if entry.group != other.group else ""
+    return f"{entry.name} {list(entry.shape)} {entry.dtype}{rows}{group}"
+
+
+def trained_by(optimizer: optim.Optimizer) -> list[tuple[int, nn.Parameter]]:
+    """Returns (parameter group's number, parameter) for all parameters that the optimizer trains."""
+    numbered = [(number, p) for number, group in enumerate(optimizer.param_groups) for p in group["params"]]
+    return [(number, p) for number, p in numbered if not is_frozen(p)]
+
+
+def is_remote(tensor: torch.Tensor) -> bool:
+    """True if the tensor's values are on another host (``network/remote_tensors.py``)."""
+    return getattr(tensor, "is_remote", False)
+
+
+def is_window(tensor: torch.Tensor) -> bool:
+    """True for the ``weight`` of a ``paceline.Embedding``, which holds only the rows looked up in the current step."""
+    return hasattr(tensor, WINDOW)
+
+
+def is_frozen(parameter: nn.Parameter) -> bool:
+    """True if the parameter is not kept in the run's shared memory: it gets no gradient, or is stored elsewhere."""
+    return is_remote(parameter) or is_window(parameter) or (not parameter.requires_grad and parameter.grad is None)
+
+
+def names_of(tensors: Iterable[torch.Tensor], models: Iterable[nn.Module]) -> dict[int, str]:
+    """Returns id -> name for those ``tensors`` that are parameters of the models. The names are unique, since
+    checkpoints store tensors by name: a model that repeats an earlier model's name gets a prefix, as in
+    ``model1.0.weight``."""
+    wanted = {id(tensor) for tensor in tensors}
+    names: dict[int, str] = {}
+    for place, model in enumerate(models):
+        own = {id(one): name for name, one in model.named_parameters() if id(one) in wanted and id(one) not in names}
+        prefix = "" if set(names.values()).isdisjoint(own.values()) else f"model{place}."
+        names |= {key: prefix + name for key, name in own.items()}
+    return names
+
+
+def dense_stride(tensor: torch.Tensor) -> tuple[int, ...]:
+    """Returns the tensor's strides if its memory has no gaps (as with channels_last), else contiguous ones."""
+    if tensor.numel() and not tensor.is_contiguous():
+        steps = sorted((s, n) for s, n in zip(tensor.stride(), tensor.shape, strict=True) if n != 1)
+        expected = 1
+        for step, length in steps:
+            if step != expected:
+                break
+            expected *= length
+        else:
+            return tuple(tensor.stride())
+    strides, step = [], 1
+    for length in reversed(tensor.shape):
+        strides.append(step)
+        step *= max(length, 1)
+    return tuple(reversed(strides))

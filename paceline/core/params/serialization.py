@@ -1,0 +1,33 @@
+"""Converts what ``packing.py`` can pack to bytes and back, without pickle."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import torch
+from torch.utils import _pytree as pytree
+
+from paceline.core.params.packing import Tensors, tensor_of, unpack
+
+_Encoded = tuple[Any, dict[str, tuple[str, list[int], bytes]]]  # a document, and (dtype, shape, bytes) of its tensors
+
+
+def serialize(document: Any, tensors: Tensors) -> bytes:
+    """Takes the results of ``pack``. The tensors must be dense."""
+    encoded = {
+        key: (str(tensor.dtype), list(tensor.shape), tensor.cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+        for key, tensor in tensors.items()
+    }
+    return msgspec.msgpack.encode((document, encoded))
+
+
+def deserialize(data: bytes, device: torch.device | None = None) -> Any:
+    """Returns the value that was packed, with its tensors on ``device``; by default on the CPU."""
+    document, encoded = msgspec.msgpack.decode(data, type=_Encoded)
+    tensors = {
+        key: tensor_of(values).view(getattr(torch, dtype.removeprefix("torch."))).view(shape)
+        for key, (dtype, shape, values) in encoded.items()
+    }
+    value = unpack(document, tensors)
+    return value if device is None else pytree.tree_map_only(torch.Tensor, lambda tensor: tensor.to(device), value)

@@ -1,0 +1,45 @@
+"""Runs the user's script as the main module, as ``python`` does.
+
+``runpy.run_path`` removes the module when the script has ended, although threads and exit functions may still use it,
+and leaves ``__file__`` relative.
+"""
+
+from __future__ import annotations
+
+import builtins
+import io
+import os
+import runpy
+import sys
+from collections.abc import Sequence
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from pkgutil import get_importer
+from types import ModuleType
+
+from paceline.core.process.entrypoint import MODULE
+
+
+def run(script: str, args: Sequence[str]) -> None:
+    """Does what ``python script args...`` does; ``script`` may be ``-m``, a folder or an archive."""
+    sys.path.insert(0, import_directory(script))
+    sys.argv = [script, *args[script == MODULE :]]
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    vars(main)["__builtins__"] = builtins
+    if script == MODULE:
+        runpy._run_module_as_main(args[0])  # type: ignore[attr-defined]
+    elif get_importer(script) is not None:
+        runpy._run_module_as_main("__main__", alter_argv=False)  # type: ignore[attr-defined]
+    else:
+        file = os.path.abspath(script)
+        vars(main).update(__file__=file, __cached__=None, __loader__=SourceFileLoader("__main__", file))
+        with io.open_code(file) as source:
+            content = source.read()
+        exec(compile(content, file, "exec", dont_inherit=True), vars(main))
+
+
+def import_directory(script: str) -> str:
+    """Returns what Python sets as ``sys.path[0]`` for this script."""
+    if script == MODULE:
+        return os.getcwd()
+    return os.path.abspath(script) if get_importer(script) is not None else str(Path(script).resolve().parent)

@@ -1,0 +1,56 @@
+"""Defines the settings that each process of a run gets at its start. Does not import torch."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from paceline.config import Job
+from paceline.core.data.consumed_batches import TrainedBatches
+from paceline.core.process.file_snapshot import FileSnapshot
+from paceline.core.process.table_scalings import Scalings
+from paceline.paces import parse_pace
+
+
+class Role(msgspec.Struct, frozen=True):
+    """A function that a process runs instead of its role's default. ``function``: "module:name", called with a
+    ``ForkArguments`` (core/launcher/forked_process.py). ``told``: encoded arguments for the function."""
+
+    function: str
+    told: bytes = b""
+
+
+class ProcessConfig(msgspec.Struct, frozen=True):
+    """The settings that each process of a run gets at its start. A worker runs the file ``script``, or else a function
+    whose main module ``call`` describes. ``threads``: number of torch's intra-op threads.
+    """
+
+    job: dict[str, Any]
+    directory: str
+    threads: int
+    script: str = ""
+    args: tuple[str, ...] = ()
+    call: dict[str, Any] | None = None
+    resume: str = ""  # path of the checkpoint that the run continues from
+    trained: tuple[
+        tuple[TrainedBatches, ...], ...
+    ] = ()  # for each loader, the batches trained on before the checkpoint
+    roles: dict[str, Role] = {}  # "worker", "server" or "party" -> the function that replaces the default one
+    scalings: Scalings = {}  # feature scaling (``Table.fit``) saved with the initial weights
+    files: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
+
+    @property
+    def command(self) -> list[str]:
+        """The script with its arguments. Empty if the workers run a function."""
+        return [self.script, *self.args] if self.script else []
+
+
+def encode_job(job: Job) -> dict[str, Any]:
+    fields = {name: job.setting(name) for name in Job.__dataclass_fields__}
+    return fields | {"pace": str(job.pace), "run_dir": str(job.run_dir)}
+
+
+def decode_job(fields: dict[str, Any]) -> Job:
+    return Job(**(fields | {"pace": parse_pace(fields["pace"]), "run_dir": Path(fields["run_dir"])}))

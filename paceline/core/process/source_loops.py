@@ -1,0 +1,88 @@
+"""Finds the ``for`` and ``while`` statements in which the script currently is, from its source."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import linecache
+import sys
+import warnings
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cache
+from types import CodeType, FrameType
+
+from paceline.core.process.user_traceback import is_users
+
+
+@dataclass(frozen=True)
+class RunningLoop:
+    frame: FrameType
+    statement: ast.For | ast.While
+
+    def is_fetching_item(self) -> bool:
+        """True while a ``for`` statement waits for its next item, as opposed to running its body."""
+        return isinstance(self.statement, ast.For) and self.frame.f_lineno <= (self.statement.iter.end_lineno or 0)
+
+    def is_running(self) -> bool:
+        """True while the calling thread is inside this loop."""
+        return any(frame is self.frame for frame in _stack()) and has_line(self.statement, self.frame.f_lineno)
+
+
+def running_loops() -> list[RunningLoop]:
+    """Returns the loops of the user's functions around the current call, innermost first. Leaves out generators, which
+    only pass batches on, and code without source."""
+    return [
+        RunningLoop(frame, loop)
+        for frame in _stack()
+        if is_users(frame.f_code.co_filename) and not frame.f_code.co_flags & inspect.CO_GENERATOR
+        for loop in reversed(_loops_of(frame.f_code))
+        if has_line(loop, frame.f_lineno)
+    ]
+
+
+@cache
+def statements_of(code: CodeType) -> tuple[ast.stmt, ...]:
+    """Returns all statements of a function or module in the order of its source, without those of inner functions."""
+    module = _parse(code.co_filename)
+    if code.co_name == "<module>":
+        return tuple(_flatten(module))
+    for node in ast.walk(module):
+        if isinstance(node, ast.FunctionDef) and node.name == code.co_name:
+            first_line = min([node.lineno, *(decorator.lineno for decorator in node.decorator_list)])
+            if first_line == code.co_firstlineno:
+                return tuple(_flatten(node))
+    return ()
+
+
+def has_line(statement: ast.stmt, line: int) -> bool:
+    return statement.lineno <= line <= (statement.end_lineno or statement.lineno)
+
+
+@cache
+def _loops_of(code: CodeType) -> tuple[ast.For | ast.While, ...]:
+    return tuple(statement for statement in statements_of(code) if isinstance(statement, ast.For | ast.While))
+
+
+@cache
+def _parse(path: str) -> ast.Module:
+    try:
+        with warnings.catch_warnings(action="ignore"):  # Python has shown them when it compiled the file
+            return ast.parse("".join(linecache.getlines(path)))
+    except (SyntaxError, ValueError, RecursionError):
+        return ast.Module([], [])
+
+
+def _flatten(node: ast.AST) -> Iterator[ast.stmt]:
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.stmt):
+            yield child
+        if not isinstance(child, ast.expr | ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            yield from _flatten(child)
+
+
+def _stack() -> Iterator[FrameType]:
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        yield frame
+        frame = frame.f_back

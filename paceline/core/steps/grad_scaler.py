@@ -1,0 +1,43 @@
+"""Lets a worker whose ``GradScaler`` skips a step take part in that step without a gradient.
+
+``torch.amp.GradScaler`` does not call ``optimizer.step()`` when a gradient has overflowed. The worker would miss a
+synchronous step, and stay one step behind the other workers.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any, Protocol
+
+from torch import optim
+from torch.amp.grad_scaler import GradScaler
+
+
+class GradScalerSkips(Protocol):
+    def dist_optimizer(self, index: int, *, void: bool) -> object: ...
+
+
+# Wrapped optimizer -> (its worker, its index). The references are weak, since tests create many workers in one process.
+_wrapped: weakref.WeakKeyDictionary[optim.Optimizer, tuple[weakref.ref[GradScalerSkips], int]] = (
+    weakref.WeakKeyDictionary()
+)
+_usual_step = GradScaler._maybe_opt_step
+
+
+def register(optimizer: optim.Optimizer, worker: GradScalerSkips, index: int) -> None:
+    """Makes the worker take part without a gradient whenever a GradScaler skips a step of this optimizer."""
+    _wrapped[optimizer] = weakref.ref(worker), index
+    # The scaler must unscale gradients before they are averaged. Fused optimizers would do so later, in their kernel.
+    optimizer._step_supports_amp_scaling = False  # type: ignore[attr-defined]
+    GradScaler._maybe_opt_step = _step_or_skip  # type: ignore[method-assign, assignment]
+
+
+def _step_or_skip(
+    scaler: GradScaler, optimizer: optim.Optimizer, optimizer_state: dict[str, Any], *args: Any, **kwargs: Any
+) -> float | None:
+    known, index = _wrapped.get(optimizer, (None, 0))
+    worker = None if known is None else known()
+    if worker is not None and sum(found.item() for found in optimizer_state["found_inf_per_device"].values()):
+        worker.dist_optimizer(index, void=True)
+        return None
+    return _usual_step(scaler, optimizer, optimizer_state, *args, **kwargs)

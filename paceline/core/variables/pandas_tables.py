@@ -1,0 +1,54 @@
+"""Compares, encodes and decodes the DataFrames and Series of a script that has imported pandas."""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from typing import Any
+
+import msgspec
+
+from paceline.core.variables.checksums import SCALARS, checksum
+
+_COMPARED_CELLS = 4096  # a larger table is compared by a sample
+_SAMPLED_ROWS = _SAMPLED_COLUMNS = 24
+_SAVED_CELLS = 100_000
+_PLAIN_DTYPES = ("bool", "int", "uint", "float", "object", "str")
+
+
+def is_pandas_type(kind: type) -> bool:
+    pandas = sys.modules.get("pandas")
+    return pandas is not None and kind in (pandas.DataFrame, pandas.Series)
+
+
+def pandas_checksum(table: Any) -> int:
+    shape = table.shape
+    if table.size > _COMPARED_CELLS:
+        counts = zip(shape, (_SAMPLED_ROWS, _SAMPLED_COLUMNS), strict=False)
+        for axis, (length, count) in enumerate(counts):
+            table = table.take([*range(0, length, length // count + 1), length - 1], axis=axis)
+    content = shape, [axis.tolist() for axis in table.axes], table.to_numpy(object).tolist()
+    return zlib.crc32(msgspec.msgpack.encode(content, enc_hook=checksum))
+
+
+def encode_pandas(table: Any) -> bytes | None:
+    """Returns None if the table is large, or has other labels or cells than numbers and texts."""
+    if table.size > _SAVED_CELLS:
+        return None
+    columns = [table] if table.ndim == 1 else [column for _, column in table.items()]
+    parts = [(part.tolist(), str(part.dtype), part.name) for part in (*table.axes, *columns)]
+    for cells, dtype, name in parts:
+        if not (dtype.startswith(_PLAIN_DTYPES) and SCALARS.issuperset(map(type, (*cells, name)))):
+            return None
+    return msgspec.msgpack.encode((parts[: table.ndim], parts[table.ndim :]))
+
+
+def decode_pandas(data: bytes) -> Any:
+    """Raises KeyError if the script has not imported pandas."""
+    pandas = sys.modules["pandas"]
+    labels, parts = msgspec.msgpack.decode(data)
+    axes = [pandas.Index(cells, dtype=dtype, name=name) for cells, dtype, name in labels]
+    columns = [pandas.Series(cells, axes[0], dtype, name) for cells, dtype, name in parts]
+    if len(axes) == 1:
+        return columns[0]
+    return pandas.DataFrame(dict(enumerate(columns)), index=axes[0]).set_axis(axes[1], axis=1)

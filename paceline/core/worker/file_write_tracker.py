@@ -1,0 +1,105 @@
+"""Protects files that several workers write at the same time.
+
+All workers run the same script. If all write the same file, they damage it; if all create the same folder, only the
+first succeeds. So each worker reports to the launcher what it writes. ``torch.save`` replaces files atomically, since
+many scripts save the best weights on every worker to one file, and load it at the end.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import tempfile
+import threading
+from contextlib import suppress
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from paceline.core.memory.channel import Closed
+from paceline.core.process.context import Context
+from paceline.protocol import messages
+
+_MOST = 100  # report at most this many files and folders
+
+
+def share_files(context: Context) -> None:
+    if context.job.places > 1:
+        save_whole_files()
+        sys.addaudithook(Writing(context).hear)
+
+
+class Writing:
+    """Reports to the launcher what a script writes in the current folder and the run's directory. Ignores hidden files,
+    which libraries write, and files of ``torch.save``, which are replaced atomically."""
+
+    def __init__(self, context: Context) -> None:
+        self._context, self._pid, self._told = context, os.getpid(), set[str]()
+
+    def hear(self, event: str, args: tuple[Any, ...]) -> None:
+        """An audit hook (``sys.addaudithook``), called before the file is opened or the folder created."""
+        if event == "open" and isinstance(args[1], str) and not {*"wax+"}.isdisjoint(args[1]):
+            # ``tempfile`` also calls ``open`` on folders; ignore those calls.
+            if not (isinstance(args[0], str | os.PathLike) and os.path.isdir(args[0])):
+                self._writes(args[0])
+        elif event == "os.mkdir":
+            self._writes(args[0], is_directory=True)
+
+    def _writes(self, file: object, *, is_directory: bool = False) -> None:
+        if not isinstance(file, str | os.PathLike) or len(self._told) >= _MOST:
+            return
+        # Only the main thread of the worker's own process may send messages to the launcher.
+        if os.getpid() != self._pid or threading.current_thread() is not threading.main_thread():
+            return
+        path = os.path.abspath(file)
+        directory = next((f for f in (os.getcwd(), str(self._context.directory)) if path.startswith(f + os.sep)), None)
+        if (
+            path in self._told
+            or directory is None
+            or any(p.startswith(".") for p in Path(path).relative_to(directory).parts)
+        ):
+            return
+        self._told.add(path)
+        with suppress(Closed):
+            self._context.channel.send(
+                messages.Writes(path, is_new=not os.path.exists(path), is_directory=is_directory)
+            )
+
+
+def save_whole_files() -> None:
+    """Makes ``torch.save`` replace files atomically in this process. A worker that is killed while saving leaves a
+    hidden folder beside the file."""
+    save = torch.save  # noqa: TID251  # the script's own
+
+    @wraps(save)
+    def save_whole(obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
+        path = os.path.realpath(f) if isinstance(f, str | os.PathLike) else ""
+        directory = _directory_beside(path) if path else None
+        if directory is None:
+            save(obj, f, *args, **kwargs)
+            return
+        try:
+            # Keep the file's name: torch.save records it inside the file.
+            written = os.path.join(directory, os.path.basename(path))
+            save(obj, written, *args, **kwargs)
+            if os.path.exists(path):
+                shutil.copymode(path, written)
+            os.replace(written, path)
+        finally:
+            shutil.rmtree(directory, ignore_errors=True)
+
+    torch.save = save_whole  # noqa: TID251
+
+
+def _directory_beside(path: str) -> str | None:
+    """Creates a hidden folder beside ``path``. Returns None if ``path`` cannot be replaced: a device, a read-only file,
+    or a file in a read-only folder."""
+    if os.path.exists(path) and not (os.path.isfile(path) and os.access(path, os.W_OK)):
+        return None
+    try:
+        return tempfile.mkdtemp(prefix=f".{os.path.basename(path)}-", dir=os.path.dirname(path))
+    except OSError:
+        return None

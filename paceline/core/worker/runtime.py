@@ -1,0 +1,257 @@
+"""Defines ``WorkerRuntime``, a worker's connection to the run: all calls that involve other workers or the launcher.
+
+``Worker`` (``worker.py``) handles the user's script and calls its ``WorkerRuntime``. A ``LocalRuntime``
+(``local_runtime.py``) uses the run's shared memory. On a machine without that memory, a ``RemoteRuntime``
+(``hosts/remote/remote_runtime.py``) forwards each call to a ``LocalRuntime`` in a proxy process on the coordinator's
+host.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+import torch
+from torch import nn, optim
+
+from paceline.config import Job
+from paceline.core.advice.unwrapped_check import UnwrappedCheck
+from paceline.core.checkpoint.script_state import ScriptState
+from paceline.core.data.data_shard import DataShard
+from paceline.core.epochs.script_loops import LoopState
+from paceline.core.epochs.stored_variables import VariableCalls
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
+from paceline.core.memory.reduce_buffer import Numbers
+from paceline.core.steps.termination import FinalFile
+from paceline.core.worker.embedding_runtime import RowCalls
+from paceline.core.worker.scalar_allreduce import ReduceRequest
+from paceline.protocol.batch_claims import BatchClaim
+from paceline.protocol.loop_calls import LoopCalls
+
+
+class SharedTensors(Protocol):
+    """The tensors of a ``run.store``, whose optimizer updates them in shared memory."""
+
+    def push(self) -> None:
+        """Sends the tensors' gradients, after waiting until this worker's previous ones are applied."""
+
+    def pull(self, place: int) -> None:
+        """Copies the newest shared value of the tensor with index ``place`` into the script's tensor."""
+
+    def await_applied(self) -> None:
+        """Waits until this worker's last gradients are applied."""
+
+
+class WorkerRuntime(Protocol):
+    """A worker's connection to the run: all calls that involve other workers or the launcher.
+
+    An ``index`` argument is an optimizer's position in ``dist_optimizers``, the list of wrapped optimizers.
+    """
+
+    rank: int
+    job: Job
+    directory: Path
+    keeper: ScriptState  # saves and restores the script's own state
+    # Warns of models, optimizers and loaders that the script has not passed to run.wrap.
+    left_out: UnwrappedCheck | None
+
+    @property
+    def saved_setup(self) -> Any:
+        """What the checkpoint from which this worker resumes has of ``ScriptSetup.state()``; else None."""
+
+    @property
+    def dist_optimizers(self) -> Sequence[DistOptimizerBase]:
+        """The wrapped optimizers."""
+
+    @property
+    def loop_calls(self) -> LoopCalls: ...
+
+    @property
+    def decided(self) -> LoopState: ...
+
+    @property
+    def data_shard(self) -> DataShard:
+        """Describes which shard of the data this worker reads."""
+
+    @property
+    def variable_calls(self) -> VariableCalls: ...
+
+    @property
+    def rows(self) -> RowCalls: ...
+
+    # --- state of the run ---
+
+    @property
+    def num_workers(self) -> int:
+        """How many workers the run should have. Some of them may still be starting."""
+
+    @property
+    def is_main(self) -> bool:
+        """True on the one worker that should save the model: the lowest rank that is not permanently lost."""
+
+    @property
+    def is_replaying(self) -> bool:
+        """True while the script of a restarted or resumed worker replays finished epochs."""
+
+    @property
+    def finished(self) -> bool:
+        """True once training is over."""
+
+    @property
+    def schedulers_frozen(self) -> bool:
+        """True after the end of training, when schedulers must not step any more."""
+
+    @property
+    def step_number(self) -> int: ...
+
+    @property
+    def gradient_weights(self) -> dict[int, float]:
+        """Rank -> how much that worker's gradient counted in the last average."""
+
+    # --- collectives: all workers make these calls in the same order ---
+
+    def register_optimizer(
+        self, optimizer: optim.Optimizer, names: dict[int, str], with_rows: set[int], *, replaces: int | None = None
+    ) -> DistOptimizerBase:
+        """Shares an optimizer's parameters and state. Raises ConfigError, HostError.
+
+        ``names``: ``id`` of a parameter -> its name. ``with_rows``: ``id`` of each parameter with sparse gradients.
+        ``replaces``: number of the wrapped optimizer that this one replaces, and whose step count it continues.
+        """
+
+    def add_store(self, optimizer: optim.Optimizer, names: dict[int, str]) -> SharedTensors:
+        """Shares the tensors of a ``run.store``, which scripts read and update explicitly."""
+
+    def average_buffers(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
+        """Averages these tensors over the workers at the end of every epoch from now on."""
+
+    def add_loader(self, loader: Any) -> int:
+        """Registers a loader and returns its number."""
+
+    def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
+        """Sets these tensors to worker 0's values, in place."""
+
+    def barrier(self) -> None: ...
+
+    def all_reduce_sum(self, reduce_request: ReduceRequest) -> Numbers:
+        """Returns the sum over all workers of the values that the script has passed to ``run.sum`` or ``run.mean``."""
+
+    # --- steps ---
+
+    def is_participating(self) -> bool:
+        """True if the script really trains, False while it replays finished epochs. Joins the run first if needed."""
+
+    def may_step(self, index: int) -> bool:
+        """Called before each step. Returns False if training is over, or the script replays finished epochs."""
+
+    def step_optimizer(self, index: int, *, void: bool) -> bool:
+        """Takes one step of an optimizer, together with other workers as ``--pace`` says, and copies the new parameters
+        to the script's. Returns True if this worker's gradient was applied. ``void``: takes part without a gradient."""
+
+    def norm(self, index: int, chosen: bytes, order: float) -> float:
+        """Returns the norm of the averaged gradient. ``chosen`` has a byte per parameter: 1 to include it."""
+
+    # --- ``--batches-per-step``: once ``store_batch`` returns None, call ``norm`` and ``step_optimizer`` ---
+
+    def claim_batch(self, count: int, reads_ahead: bool) -> BatchClaim:
+        """Claims this worker's first batch of the next step, which consists of ``count`` batches.
+
+        ``reads_ahead``: the worker prefetches data, so it should get only the batches that it has planned to read.
+        """
+
+    def store_batch(self, *, void: bool) -> BatchClaim | None:
+        """Stores the gradient of the batch that this worker has claimed, and returns its next batch of the step.
+
+        Blocks until there is such a batch. Returns None once the step has the gradients of all its batches.
+        """
+
+    def scale_step(self, factor: float) -> None:
+        """Records that the script has clipped the step's gradient by this factor."""
+
+    def release_claim(self) -> None:
+        """Gives back the batch that this worker has claimed, because the script does not train on it."""
+
+    # --- what the script loads ---
+
+    def before_load(self, index: int) -> None:
+        """Called before the script loads parameters of this optimizer."""
+
+    def after_load(self, index: int) -> None:
+        """Sends the parameters that the script has loaded to all workers."""
+
+    def loaded_state(self, index: int) -> None:
+        """Sends the state that the script has loaded into this optimizer to all workers."""
+
+    # --- reports ---
+
+    def log(self, loss: float | None, values: dict[str, float]) -> None:
+        """Records the current batch's loss and other metrics. Between two epochs, they count for the finished epoch."""
+
+    def show_notice(self, text: str, kind: str = "alarm") -> None:
+        """Shows the user a message. ``kind``: see events.Notice."""
+
+    def on_zero_grad(self, index: int, current_batch: bool) -> None:
+        """Records a ``zero_grad`` without a step. ``current_batch``: it has also cleared the current batch's
+        gradient."""
+
+    def report_gradient_fingerprint(self, mark: int) -> None:
+        """Reports a hash of this worker's first gradients. The launcher warns if two workers have the same."""
+
+    def orders_rows(self, column: str, rows: int, order: int) -> None:
+        """Reports hashes of a column of the data. The launcher warns if two workers differ only in the ``order``."""
+
+    def report_batch_norm(self) -> None:
+        """Reports that the script's model has batch norm, to warn about it. Only called with ``--balance``."""
+
+    def check_left_out(self) -> None:
+        """Before each batch, warns of models, optimizers and loaders that the script has not wrapped, if known."""
+
+    # --- the end ---
+
+    def set_output_file(self, weights: FinalFile) -> None:
+        """Registers the file for the trained weights (``--leave``), which the last worker saves when it ends.
+
+        Calls ``weights.keep_buffers()`` when training ends, before the script's next batch; at once if training has
+        already ended.
+        """
+
+    @property
+    def has_ended(self) -> bool:
+        """True once this worker can no longer send reports to the launcher."""
+
+    def flush_metrics(self) -> None:
+        """Sends the metrics of the last steps to the launcher."""
+
+    def finish(self) -> None:
+        """Leaves the run when the script has ended."""
+
+
+class StepHooks:
+    """Hooks that update parameters kept in other processes, such as embedding servers, along with each step.
+
+    In this base class, the hooks do nothing.
+    """
+
+    def parameters(self, index: int) -> list[nn.Parameter]:
+        """Returns the parameters of optimizer ``index`` that are in other processes."""
+        return []
+
+    def sharing_again(self, index: int, optimizer: optim.Optimizer) -> None:
+        """Called when the script has changed which parameters an optimizer trains. Raises ConfigError."""
+
+    def measuring(self, index: int) -> None:
+        """Called before the norm of optimizer ``index``'s averaged gradient is computed."""
+
+    def measured(self, index: int) -> None:
+        """Called after a gradient norm was computed. ``WorkerRuntime.gradient_weights`` then says how much each worker
+        counted."""
+
+    def loaded_state(self, index: int) -> None:
+        """Called when the script has loaded or cleared the state of an optimizer."""
+
+    def send_gradients(self, index: int, *, void: bool) -> None:
+        """Called before each step, after gradient clipping. ``void``: the step does not use this worker's gradients."""
+
+    def follow_step(self, index: int, averaged: dict[int, float]) -> None:
+        """Called after each step. ``averaged``: worker -> weight of its gradient in the average."""

@@ -1,0 +1,51 @@
+"""Adds explanations to script errors that come from assuming all of the data, full batches, or torch.distributed."""
+
+from __future__ import annotations
+
+import re
+
+from msgspec.structs import replace
+
+from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.protocol.messages import Failed
+
+_NO_GROUP = "Default process group has not been initialized"
+_NO_BATCH_SAMPLER = "batch_sampler should be torch.utils.data.sampler.BatchSampler"
+
+
+def explained(failure: Failed, runtime: LocalRuntime) -> Failed:
+    """Returns the script's error ``failure``, with a cause and a fix added if it matches a known mistake."""
+    job, what = runtime.job, failure.what
+    if failure.why or (job.batches_per_step or job.workers) == 1 or job.data == "own":
+        return failure
+    has_no_group = _NO_GROUP in what
+    progress, passes = runtime.progress, runtime.passes
+    is_unsummed = not passes.in_progress and progress.evaluated_from >= max(progress.summed_at, 0)
+    if is_unsummed and (has_no_group or "raised AssertionError" in what):
+        return replace(
+            failure,
+            why="the loader of the evaluation is wrapped, so each worker has seen only its own part of the data",
+            fix="seen = run.sum(seen); or do not wrap that loader",
+        )
+    if has_no_group:
+        why = "workers of paceline do not use torch.distributed's process group"
+        return replace(failure, why=why, fix="run.rank in place of torch.distributed.get_rank()")
+    if _NO_BATCH_SAMPLER in what:
+        why = "a wrapped loader has paceline's own batch_sampler, and cannot be rebuilt around it"
+        return replace(failure, why=why, fix="Ignite's Engine in place of DeterministicEngine (deterministic=False)")
+    size = next((size for size in passes.sizes if progress.batch_samples < size and _names(what, size)), None)
+    if size is None:
+        return failure
+    had = f"this batch had {progress.batch_samples} samples, not {size}: "
+    if job.split_batches:
+        return replace(failure, why=f"{had}--split-batches divides each", fix="len(inputs) in place of a fixed size")
+    among = "a step's batches" if job.batches_per_step else "the workers"
+    return replace(
+        failure,
+        why=f"{had}the last batches of an epoch are divided equally among {among}",
+        fix="DataLoader(..., drop_last=True); or len(inputs) in place of a fixed size",
+    )
+
+
+def _names(text: str, size: int) -> bool:
+    return re.search(rf"\b{size}\b", text) is not None

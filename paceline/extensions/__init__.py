@@ -1,0 +1,1 @@
+"""Optional products. Each directory is one, and none imports another."""

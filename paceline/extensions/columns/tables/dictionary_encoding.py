@@ -1,0 +1,126 @@
+"""Stores a column as its distinct values, and for each row the index of its value."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paceline.errors import ConfigError
+
+KINDS = ("whole numbers", "fractions", "text", "times")
+
+
+@dataclass(frozen=True)
+class Distinct:
+    kind: str
+    values: list[Any]  # the distinct values as int, float or str; times as microseconds since 1970 in UTC
+    places: NDArray[np.int64]  # for each row, the index of its value in ``values``; -1 if the row has no value
+
+    @classmethod
+    def of(cls, column: Any, name: str) -> Distinct:
+        """Accepts a list, a numpy array, a tensor, or a column of pandas, polars or arrow."""
+        if _is_typed_time(column):
+            moments, places = number_off(np.asarray(column, dtype="datetime64[us]").view(np.int64).tolist())
+            never = int(np.datetime64("NaT", "us").view(np.int64))
+            return cls("times", *_merged([None if moment == never else moment for moment in moments], places))
+        distinct, places = number_off(_listed(column))
+        plain = [None if _is_missing(value) else _plain(value) for value in distinct]
+        known = [value for value in plain if value is not None]
+        values: list[Any]
+        if all(isinstance(value, int) and -(2**63) <= value < 2**63 for value in known):
+            kind, values = "whole numbers", [int(value) for value in known]  # converts True to 1
+        elif all(isinstance(value, int | float) for value in known) and any(isinstance(one, float) for one in known):
+            kind, values = "fractions", [float(value) for value in known]
+        elif all(isinstance(value, date) for value in known):
+            kind, values = "times", microseconds(known)
+        else:
+            kind, values = "text", [_text(value, name) for value in known]
+        rest = iter(values)
+        return cls(kind, *_merged([None if value is None else next(rest) for value in plain], places))
+
+
+def number_off(values: Iterable[Any]) -> tuple[list[Any], NDArray[np.int64]]:
+    """Returns the distinct values in order of appearance, and for each item of ``values`` its index among them."""
+    seen = numbering()
+    places = np.fromiter(map(seen.__getitem__, values), np.int64)
+    return list(seen), places
+
+
+def numbering() -> defaultdict[Any, int]:
+    """Returns a dictionary that gives each new key the next number, from 0 on."""
+    seen: defaultdict[Any, int] = defaultdict()
+    seen.default_factory = seen.__len__
+    return seen
+
+
+def format_number(value: float | str) -> str:
+    """Converts a number to the text that a person would write: 7 for 7.0."""
+    return str(int(value)) if isinstance(value, float) and value.is_integer() else str(value)
+
+
+def microseconds(moments: Sequence[date]) -> list[int]:
+    """Returns microseconds since 1970 in UTC; a time without a zone is taken as UTC."""
+    plain = [in_utc(moment) if isinstance(moment, datetime) else moment for moment in moments]
+    return [int(value) for value in np.array(plain, "datetime64[us]").view(np.int64)]
+
+
+def in_utc(moment: datetime) -> datetime:
+    """Converts a time to UTC, and removes the time zone. A time without a time zone is taken as UTC."""
+    try:
+        return moment.astimezone(UTC).replace(tzinfo=None) if moment.tzinfo else moment
+    except OverflowError:  # the time is out of range in UTC, such as 9999-12-31 23:59:59-05 ("no end date")
+        return moment.replace(tzinfo=None)
+
+
+def _is_typed_time(column: Any) -> bool:
+    """True if the column has a datetime or timestamp dtype. numpy converts such a column faster than a Python loop."""
+    kind = getattr(column, "dtype", getattr(column, "type", ""))
+    return str(kind).lower().startswith(("datetime", "timestamp"))
+
+
+def _listed(column: Any) -> list[Any]:
+    """Converts a column to a list of Python objects. Avoids numpy, which turns integers into floats if a value is
+    missing."""
+    for method in ("to_pylist", "to_list", "tolist"):  # methods of arrow, of pandas and polars, of numpy and torch
+        if hasattr(column, method):
+            return list(getattr(column, method)())
+    return list(column)
+
+
+def _is_missing(value: Any) -> bool:
+    if value is None or value == "" or type(value).__name__ == "NAType":  # pandas.NA has no truth value
+        return True
+    return bool(value != value)  # True for NaN and NaT
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, np.datetime64):
+        value = value.astype("datetime64[us]")  # item() would convert nanoseconds to a plain int
+    return value.item() if isinstance(value, np.generic) else value
+
+
+def _text(value: Any, name: str) -> str:
+    if isinstance(value, bytes):
+        value = value.decode(errors="replace")
+    if isinstance(value, str | int | float | date | time | Decimal | UUID):
+        return format_number(value) if isinstance(value, float) else str(value)
+    raise ConfigError(
+        f"{name} holds {type(value).__name__}, which cannot be a key",
+        why="the values of a key must be numbers, text, dates or times",
+    )
+
+
+def _merged(values: list[Any], places: NDArray[np.int64]) -> tuple[list[Any], NDArray[np.int64]]:
+    """Removes None and duplicates from ``values``. ``places`` has each row's index into ``values``. Returns the
+    remaining values, and each row's index into them: -1 if the row's value was None."""
+    seen = numbering()
+    moved = np.array([*(-1 if value is None else seen[value] for value in values), -1], np.int64)
+    return list(seen), moved[places]

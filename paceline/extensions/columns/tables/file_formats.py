@@ -1,0 +1,175 @@
+"""Reads compressed files, workbooks, SQLite and Parquet files. Converts all but Parquet to CSV text."""
+
+from __future__ import annotations
+
+import bz2
+import csv
+import glob
+import gzip
+import io
+import re
+import sqlite3
+import zipfile
+import zlib
+from contextlib import closing
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from typing import IO, Any, cast
+
+import numpy as np
+import pandas as pd
+
+from paceline.errors import ConfigError, HostError, UsageError
+from paceline.extensions.columns.tables.text_encoding import encoding_of
+from paceline.extensions.columns.tables.workbooks import sheet_text
+
+MAX_BYTES = 2**30  # size limit of a table's uncompressed text; larger files are refused
+MAX_CELLS = 200_000_000
+_LONG_NUMBERS = ("decimal", "hugeint", "uhugeint")  # DuckDB types that would lose digits as floats
+_NESTED = ("array", "blob", "list", "map", "struct", "union", "variant")  # DuckDB types that a table cannot have
+
+
+def too_large(source: str) -> ConfigError:
+    return ConfigError(
+        f"{source} is too large to be read into memory: more than 1 GiB of text, or 200 million cells",
+        fix="save only the columns and rows that you need, as Parquet",
+    )
+
+
+@dataclass(frozen=True)
+class FileText:
+    text: bytes  # CSV in UTF-8
+    sep: str = ""  # the separator; "" if unknown
+    unread: dict[str, str] = field(default_factory=dict)  # name -> type of each column left out as unsupported
+    told: str = ""  # a message to the user, or ""
+
+
+def text_of(path: Path, start: bytes, table: str, encoding: str) -> FileText:
+    """Returns the table as CSV text. ``start``: the file's first bytes."""
+    if start == b"SQLite format 3\0":
+        return _sqlite(path, table)
+    if path.stat().st_size > MAX_BYTES:
+        raise too_large(path.name)
+    data = _unpacked(path, start)
+    if data.startswith((b"PK\3\4", b"\xd0\xcf\x11\xe0")):
+        text, told = sheet_text(data, table, path.name)
+        return FileText(text, "\t", told=told)
+    if table:
+        raise UsageError(f"table={table!r} is for SQLite files and workbooks, and {path.name} is none")
+    if re.match(rb"\s*<(!doctype|html|table|\?xml)", data[:200], re.IGNORECASE):
+        raise ConfigError(f"{path.name} is a web page, not a table", fix="open it in Excel, and save it as CSV UTF-8")
+    if re.match(rb'\s*[\[{]\s*["\[{]', data[:200]):
+        raise ConfigError(f"{path.name} is JSON, not a table", fix="paceline.Table(pandas.read_json(...))")
+    encoding = encoding or encoding_of(data, path.name)
+    text = data if encoding == "utf-8" else data.decode(encoding).encode()
+    is_from_spark = b'\\"' in text and re.search(rb'\\"[^",;|\t\r\n]', text)
+    return FileText(text.replace(b'\\"', b'""') if is_from_spark else text)
+
+
+def _unpacked(path: Path, start: bytes) -> bytes:
+    """Returns the file's content. Decompresses .zip, .gz and .bz2 files, but not workbooks."""
+    if not start.startswith((b"PK\3\4", b"\x1f\x8b", b"BZh")):
+        return path.read_bytes()
+    try:
+        if not start.startswith(b"PK\3\4"):
+            with cast(IO[bytes], (gzip if start[0] == 0x1F else bz2).open(path)) as packed:
+                return _all_of(packed, path.name)
+        with zipfile.ZipFile(path) as archive:
+            files = [one for one in archive.infolist() if not one.is_dir() and not one.filename.startswith("__MACOSX")]
+            # These entries identify an Excel or LibreOffice workbook.
+            if any(one.filename in ("[Content_Types].xml", "mimetype") for one in files):
+                if sum(one.file_size for one in files) > MAX_BYTES:
+                    raise too_large(path.name)
+                return path.read_bytes()
+            if any(one.filename.endswith(".iwa") for one in files):
+                raise ConfigError(f"{path.name} is of Apple Numbers", fix="export it as CSV or Excel")
+            if len(files) != 1:
+                raise ConfigError(f"{path.name} holds {len(files)} files", fix="unpack it, and read one of them")
+            with archive.open(files[0]) as packed:
+                return _all_of(packed, path.name)
+    except (EOFError, OSError, zipfile.BadZipFile, zlib.error) as error:
+        raise ConfigError(f"{path.name} is damaged: {error}", fix="copy or download it again") from error
+    except (RuntimeError, NotImplementedError) as error:  # the file needs a password, or has an unknown compression
+        raise ConfigError(f"{path.name} cannot be unpacked: {error}", fix="unpack it, and read the file") from error
+
+
+def _all_of(packed: IO[bytes], source: str) -> bytes:
+    data = packed.read(MAX_BYTES + 1)
+    if len(data) > MAX_BYTES:
+        raise too_large(source)
+    return data
+
+
+def _quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def _sqlite(path: Path, table: str) -> FileText:
+    """Returns one table of a SQLite file, without columns that have blobs. Does not change the file."""
+    with closing(sqlite3.connect(f"{path.resolve().as_uri()}?mode=ro", uri=True)) as database:
+        try:
+            found = database.execute("select name from sqlite_master where type in ('table', 'view') order by name")
+            names = [name for (name,) in found if not name.startswith("sqlite_")]
+            if table not in names and (table or len(names) != 1):
+                raise ConfigError(
+                    f"{path.name} has no table {table!r}" if table else f"{path.name} holds {len(names)} tables",
+                    why=f"its tables are {', '.join(names[:30])}" if names else "",
+                    fix=f"read_table({path.name!r}, table={names[0]!r})" if names else "",
+                )
+            quoted = _quoted(table or names[0])
+            columns = [column[0] for column in database.execute(f"select * from {quoted} limit 0").description]
+            are_blobs = ", ".join(f"max(typeof({_quoted(name)}) = 'blob')" for name in columns)
+            blobs = next(database.execute(f"select {are_blobs} from {quoted}"))
+            unread = {name: "BLOB" for name, is_blob in zip(columns, blobs, strict=True) if is_blob}
+            flat = [name for name in columns if name not in unread]
+            if not flat:
+                raise ConfigError(f"{path.name} has only blobs, not numbers, texts or times")
+            cursor = database.execute(f"select {', '.join(map(_quoted, flat))} from {quoted}")
+            text = io.StringIO(newline="")
+            writer = csv.writer(text)
+            writer.writerow(flat)
+            while rows := list(islice(cursor, 10_000)):
+                writer.writerows(rows)
+                if text.tell() > MAX_BYTES:
+                    raise too_large(path.name)
+            return FileText(text.getvalue().encode(), ",", unread)
+        except sqlite3.Error as error:
+            raise ConfigError(f"{path.name} cannot be read: {error}") from error
+
+
+def read_parquet(path: Path) -> Any:
+    """Returns a data frame. Leaves out columns of lists, maps or blobs, but stores their types in ``frame.attrs``."""
+    try:
+        import duckdb
+    except ImportError as error:
+        raise HostError(
+            f"{path.name} is a Parquet file, and DuckDB, which reads these, is not installed",
+            fix="pip install 'paceline[columns]'",
+        ) from error
+    with duckdb.connect() as database:
+        try:
+            file = database.read_parquet(glob.escape(str(path)))
+            rows, width = file.shape
+            if rows * width > MAX_CELLS:
+                raise too_large(path.name)
+            kinds = dict(zip(file.columns, file.types, strict=True))
+            flat = [
+                duckdb.ColumnExpression(name).cast("VARCHAR").alias(name)
+                if kind.id in _LONG_NUMBERS
+                else duckdb.ColumnExpression(name)
+                for name, kind in kinds.items()
+                if kind.id not in _NESTED
+            ]
+            found = file.select(*flat).fetchnumpy() if flat else {}
+        except duckdb.Error as error:
+            raise ConfigError(f"{path.name} cannot be read: {error}") from error
+    frame = pd.DataFrame({name: _nullable(np.ma.asarray(values)) for name, values in found.items()}, range(rows))
+    frame.attrs["unread"] = {name: str(kind) for name, kind in kinds.items() if name not in found}
+    return frame
+
+
+def _nullable(values: np.ma.MaskedArray[Any, Any]) -> Any:
+    """Converts a masked array to a pandas column. Whole numbers stay integers even if some values are missing."""
+    column = pd.Series(values.data)
+    return (column.convert_dtypes() if values.dtype.kind in "iub" else column).mask(np.ma.getmaskarray(values))

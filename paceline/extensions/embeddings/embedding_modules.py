@@ -1,0 +1,292 @@
+"""``Embedding`` and ``EmbeddingBag`` without ``num_embeddings``: they accept any 64-bit id.
+
+A lookup fetches its rows and passes them to torch's own functions as a small weight matrix. After the backward pass,
+the parameter ``weight`` holds only the rows that were looked up, and ``weight.grad`` their gradient. So
+``clip_grad_norm_`` and gradient accumulation work as with any parameter; active_rows.py makes optimizers work.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any, Self
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch._compile import _disable_dynamo  # this import does not load torch's compiler; works in torch 2.6 to 2.14
+
+from paceline.errors import ConfigError
+from paceline.extensions.embeddings import active_rows
+from paceline.extensions.embeddings.local_rows import BY_ROW, LocalRows
+from paceline.extensions.embeddings.row_state_dicts import module_state
+from paceline.extensions.embeddings.table_spec import DISTINCT_IDS, TableSpec, parse_expiry
+from paceline.extensions.embeddings.unique_ids import with_places
+from paceline.extensions.embeddings.window_weight import WindowWeight
+
+
+class Embedding(nn.Module):
+    """Maps ids to trained vectors, like ``nn.Embedding`` with a row for every 64-bit integer.
+
+    A row takes memory once it has been trained. Until then its values are random in [-scale, scale), the same at each
+    lookup. ``padding_idx``: an id whose vector is zero and is not trained.
+
+    ``admit``: an id gets its own row once it has occurred this many times in training. Until then it uses the parameter
+    ``rare``, which all such ids share. ``distinct_ids``: how many different ids training will see, with or without a
+    row; it sizes the occurrence counters for ``admit``, which take 7 to 13 bytes of a file per id. With more ids than
+    that, over 5 % of new ids may get a row early, and a warning says so.
+
+    ``expire``: a number of steps, or a time such as "30 days". A row that training has not used for that long is reset
+    to its untrained values, and its space is reused.
+    """
+
+    weight: nn.Parameter
+
+    def __init__(
+        self,
+        embedding_dim: int,
+        *_as_in_torch: int,
+        padding_idx: int | None = None,
+        admit: int = 0,
+        distinct_ids: int = DISTINCT_IDS,
+        expire: int | str | None = None,
+        scale: float = 0.05,
+        dtype: torch.dtype | None = None,
+    ) -> None:
+        super().__init__()
+        if _as_in_torch:
+            raise ConfigError(
+                f"{type(self).__name__} takes the width of its rows, but no number of rows",
+                why="it has a row for every 64-bit id",
+                fix=f"paceline.{type(self).__name__}({_as_in_torch[0]})",
+            )
+        if isinstance(padding_idx, str):
+            fix = f"padding_idx=int(paceline.ids({padding_idx!r}))"
+            raise ConfigError(f"padding_idx is {padding_idx!r}; it must be an id, not a text", fix=fix)
+        name = str(dtype or torch.get_default_dtype()).removeprefix("torch.")
+        seed = int(torch.randint(2**62, (), device="cpu"))
+        rows = LocalRows(TableSpec(embedding_dim, name, seed, float(scale), admit, *parse_expiry(expire), distinct_ids))
+        self.embedding_dim, self.padding_idx = embedding_dim, padding_idx
+        self.weight = WindowWeight(torch.empty(0, embedding_dim, dtype=dtype))
+        if admit > 1:
+            self.rare = nn.Parameter((2 * torch.rand(embedding_dim, dtype=dtype) - 1) * scale)
+        self.window = active_rows.ActiveRows(self.weight, rows)
+
+    def forward(self, ids: Tensor) -> Tensor:
+        places, rows, padding = self._look_up(ids)
+        return F.embedding(places, rows, padding_idx=padding)
+
+    @classmethod
+    def from_pretrained(
+        cls, embeddings: Tensor, freeze: bool = True, *, ids: Tensor | None = None, **options: Any
+    ) -> Self:
+        """Returns a module with the rows ``embeddings`` [n, width] for ``ids`` [n], by default 0 to n - 1. As in torch,
+        it is not trained unless ``freeze`` is False. ``options``: those of the constructor. Raises ConfigError."""
+        embeddings = torch.as_tensor(embeddings)
+        table = cls(embeddings.shape[-1], **{"dtype": embeddings.dtype, **options})
+        table.load_rows(torch.arange(len(embeddings)) if ids is None else ids, embeddings)
+        return table.requires_grad_(not freeze)
+
+    def load_rows(self, ids: Tensor, vectors: Tensor) -> None:
+        """Sets the rows of ``ids`` [n] to ``vectors`` [n, width]. Other rows and the optimizer's state stay. Every
+        worker calls it, before ``run.wrap``. Raises ConfigError."""
+        if not isinstance(rows := self.window.rows, LocalRows):
+            raise ConfigError(
+                "load_rows cannot change this Embedding",
+                why="its rows are on row servers, where only steps change them, or in an exported file",
+                fix="call load_rows on a new module, before run.wrap",
+            )
+        ids, vectors = _as_int64(torch.as_tensor(ids)), torch.as_tensor(vectors)
+        if ids.dim() != 1 or vectors.shape != (len(ids), self.embedding_dim):
+            raise ConfigError(
+                f"load_rows got ids of shape {list(ids.shape)} and vectors of shape {list(vectors.shape)}",
+                why="each id needs one vector",
+                fix=f"give ids of shape [n] and vectors of shape [n, {self.embedding_dim}]",
+            )
+        distinct, counts = ids.unique(return_counts=True)
+        if len(distinct) < len(ids):
+            raise ConfigError(
+                f"load_rows got the id {int(distinct[counts.argmax()])} more than once",
+                why="an id has one row",
+                fix="keep one vector for each id",
+            )
+        rows.write(ids, vectors)
+
+    def export(self, path: str | os.PathLike[str]) -> None:
+        """Streams the ids, rows, occurrence counts and times of last use to a safetensors file. Raises HostError."""
+        from paceline.extensions.embeddings.serving import export_model  # imported here to avoid a circular import
+
+        export_model(self, path)
+
+    @classmethod
+    def open(cls, path: str | os.PathLike[str], table: str | None = None, **options: Any) -> Self:
+        """Returns a frozen module that reads its rows from an export, without loading them. Raises ConfigError.
+
+        ``table``: its name in the model, if the file has several. ``options``: ``padding_idx``, ``dtype``, and for an
+        ``EmbeddingBag`` ``mode`` and ``include_last_offset``; by default those in the file."""
+        from paceline.extensions.embeddings.serving import open_table
+
+        return open_table(cls, path, table, options)
+
+    def extra_repr(self) -> str:
+        return f"{self.embedding_dim}, rows={len(self.window.rows):,}"
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name == "weight" and value is not self._parameters.get(name, value):
+            is_tied = isinstance(value, WindowWeight)
+            raise ConfigError(
+                "the weight of a paceline.Embedding cannot be assigned",
+                why="that parameter has only the rows of the last backward pass, not the whole table",
+                fix="to share a table, use one module in both places: model.history = model.item"
+                if is_tied
+                else "table.load_rows(ids, vectors), or paceline.Embedding.from_pretrained(vectors, ids=ids)",
+            )
+        super().__setattr__(name, value)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """Raises ConfigError, which tells the user why this module cannot be saved whole or deep-copied."""
+        return self.window.rows.__reduce_ex__(protocol)
+
+    @_disable_dynamo  # torch.compile calls this method without compiling it
+    def _look_up(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:
+        """Fetches the rows of ``ids`` into a small matrix. Returns each id's row index in it, the matrix, and the row
+        index of ``padding_idx`` (None if that id does not occur).
+        """
+        if not isinstance(ids, Tensor):
+            fix = "for texts: table(paceline.ids(texts)); for numbers: table(torch.tensor(numbers))"
+            raise ConfigError(f"ids have type {type(ids).__name__}; they must be a tensor of integers", fix=fix)
+        if self.window.on_lookup is not None:
+            self.window.on_lookup(ids)
+        used, places, counts = _unique(_as_int64(ids))
+        has_padding = False
+        if self.padding_idx is not None and (has_padding := bool((is_padding := used == self.padding_idx).any())):
+            places, used, counts = _moved_to_end(places, is_padding), used[~is_padding], counts[~is_padding]
+        rows, is_rare = self.window.rows.read(used)
+        # The matrix holds the fetched rows, then one vector for all ids too rare to have a row, then zeros for padding.
+        admitted, shared = used, []
+        if is_rare is not None:
+            admitted, rows, shared = used[~is_rare], rows[~is_rare], [self.rare[None]]
+            moved = _moved_to_end(torch.arange(len(used)), is_rare)
+            places = torch.cat([moved, torch.tensor([len(admitted) + 1])])[places]
+        rows = rows.detach().to(self.weight)
+        if torch.is_grad_enabled() and self.weight.requires_grad:
+            uncounted = [counts]  # the first backward pass pops these id counts, so a second one adds none
+
+            def add(rows: Tensor) -> None:
+                self.window.add(admitted, rows, used, uncounted.pop() if uncounted else torch.zeros_like(used))
+
+            rows.requires_grad_().register_post_accumulate_grad_hook(add)
+        if has_padding:
+            shared.append(rows.new_zeros(1, self.embedding_dim))
+        rows = torch.cat([rows, *shared]) if shared else rows
+        return places.to(rows.device), rows, len(rows) - 1 if has_padding else None
+
+    def _apply(self, *args: Any, **kwargs: Any) -> Any:
+        super()._apply(*args, **kwargs)  # type: ignore[no-untyped-call]
+        if isinstance(self.window.rows, LocalRows):
+            self.window.rows.convert(self.weight.dtype)
+        return self
+
+    def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
+        super()._save_to_state_dict(destination, prefix, keep_vars)
+        destination.update({prefix + name: value for name, value in module_state(self.window.rows).items()})
+        self.window.on_save()
+
+    def _load_from_state_dict(self, state_dict: Any, prefix: str, *args: Any) -> None:
+        _, _, missing, _, errors = args
+        before = self.window.rows
+        names = [*BY_ROW, "seed", "steps", "time"]
+        # torch loads ``rare`` and a subclass's tensors, and reports unexpected keys.
+        of_rows = {prefix + name for name in [*names, "sketch"]}
+        super()._load_from_state_dict(
+            {key: one for key, one in state_dict.items() if key not in of_rows}, prefix, *args
+        )
+        missing[:] = [key for key in missing if key not in of_rows]
+        if absent := [prefix + name for name in names if prefix + name not in state_dict]:
+            missing += absent
+            return
+        saved = {name: state_dict[prefix + name] for name in [*names, "sketch"] if prefix + name in state_dict}
+        count, width = saved["ids"].numel(), self.embedding_dim
+        shapes = dict.fromkeys(BY_ROW, (count,)) | {"weight": (count, width)}
+        if wrong := [name for name in names if saved[name].shape != shapes.get(name, ())]:
+            errors += [
+                f"{prefix}{name} has shape {list(saved[name].shape)}; {count} ids need {list(shapes.get(name, ()))}"
+                for name in wrong
+            ]
+            return
+        if saved["ids"].dtype != torch.int64:
+            errors.append(f"{prefix}ids has dtype {saved['ids'].dtype}; it must be torch.int64")
+            return
+        try:
+            self.window.rows = LocalRows.loaded(before.spec, saved, before if isinstance(before, LocalRows) else None)
+        except ValueError as error:
+            errors.append(f"{prefix}ids {error}")
+
+
+class EmbeddingBag(Embedding):
+    """Sums or averages the vectors of several ids, like ``nn.EmbeddingBag`` with a row for every 64-bit integer.
+
+    ``mode``: "mean", "sum" or "max". Ids equal to ``padding_idx`` do not count.
+    """
+
+    def __init__(
+        self,
+        embedding_dim: int,
+        *_as_in_torch: int,
+        mode: str = "mean",
+        padding_idx: int | None = None,
+        include_last_offset: bool = False,
+        admit: int = 0,
+        distinct_ids: int = DISTINCT_IDS,
+        expire: int | str | None = None,
+        scale: float = 0.05,
+        dtype: torch.dtype | None = None,
+    ) -> None:
+        super().__init__(
+            embedding_dim,
+            *_as_in_torch,
+            padding_idx=padding_idx,
+            admit=admit,
+            distinct_ids=distinct_ids,
+            expire=expire,
+            scale=scale,
+            dtype=dtype,
+        )
+        if mode not in ("mean", "sum", "max"):
+            raise ConfigError(f"mode is {mode!r}; it must be 'mean', 'sum' or 'max'")
+        self.mode, self.include_last_offset = mode, include_last_offset
+
+    def forward(self, ids: Tensor, offsets: Tensor | None = None, per_sample_weights: Tensor | None = None) -> Tensor:
+        """``ids``: [bags, n], or [n] with ``offsets``, the position where each bag begins."""
+        places, rows, padding = self._look_up(ids)
+        return F.embedding_bag(
+            places,
+            rows,
+            offsets,
+            mode=self.mode,
+            per_sample_weights=per_sample_weights,
+            include_last_offset=self.include_last_offset,
+            padding_idx=padding,
+        )
+
+
+def _unique(ids: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """Returns the same as ``torch.unique`` with inverse and counts."""
+    used, places = with_places(ids.numpy().reshape(-1))
+    return torch.from_numpy(used), torch.from_numpy(places.reshape(ids.shape)), torch.from_numpy(np.bincount(places))
+
+
+def _moved_to_end(places: Tensor, is_removed: Tensor) -> Tensor:
+    """Renumbers row indices for a matrix without the removed rows. Removed rows all map to one index past its end."""
+    kept = (~is_removed).cumsum(0)
+    return torch.where(is_removed, kept[-1:], kept - 1)[places]
+
+
+def _as_int64(ids: Tensor) -> Tensor:
+    if ids.dtype == torch.uint64:
+        return ids.cpu().view(torch.int64)
+    if ids.is_floating_point() or ids.is_complex() or ids.dtype == torch.bool:
+        raise ConfigError(
+            f"ids have dtype {ids.dtype}; they must be integers", fix="paceline.ids(texts) makes ids of texts"
+        )
+    return ids.to("cpu", torch.int64)

@@ -1,0 +1,146 @@
+"""Exports a model with its tables to one file, and lets a model answer from that file without loading the rows."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from paceline.core.checkpoint import safetensors
+from paceline.core.params.flat_layout import dtype_name, is_remote
+from paceline.errors import ConfigError
+from paceline.extensions.embeddings.embedding_modules import Embedding, EmbeddingBag
+from paceline.extensions.embeddings.export_file import LookupOptions, bytes_of, write_export
+from paceline.extensions.embeddings.mapped_rows import MappedExport, MappedRows, copy_of
+
+_Model = TypeVar("_Model", bound=nn.Module)
+_Table = TypeVar("_Table", bound=Embedding)
+
+
+def export_model(model: nn.Module, path: str | os.PathLike[str]) -> None:
+    """Streams the model's parameters, buffers and the rows of its tables to one safetensors file.
+
+    The file has no optimizer state. In a run, one worker calls this. Raises ConfigError, or HostError if the file
+    cannot be written; an existing file is then left unchanged.
+    """
+    tables = {name: (table.window.rows.parts(), _options(table)) for name, table in _tables(model).items()}
+    dense = {name: _stored(name, tensor) for name, tensor in _dense(model).items()}
+    write_export(Path(path), tables, dense)
+    for table in _tables(model).values():
+        table.window.on_save()
+
+
+def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:
+    """Loads the dense weights of an export into the model, and returns the model in evaluation mode.
+
+    Its tables are frozen, and read their rows from the file. The file may be renamed or deleted then, but not
+    overwritten in place. Raises ConfigError if the file does not fit, and then changes nothing.
+    """
+    export, tables = MappedExport(Path(path)), _tables(model)
+    rare = {id(table.rare) for table in tables.values() if hasattr(table, "rare")}
+    dense = {name: tensor for name, tensor in _dense(model).items() if id(tensor) not in rare}
+    wanted = {name: f"a table of width {table.embedding_dim}" for name, table in tables.items()}
+    found = {name: f"a table of width {rows.spec.width}" for name, rows in export.tables.items()}
+    wanted |= {name: str(list(tensor.shape)) for name, tensor in dense.items()}
+    # Non-persistent buffers are ignored; an export made from a checkpoint contains them.
+    unsaved = dict(model.named_buffers()).keys() - dense.keys()
+    found |= {
+        name: str(list(one.shape)) for name, one in export.dense.items() if name[:1] != "." and name not in unsaved
+    }
+    _check_fit(path, wanted, found)
+    with torch.no_grad():
+        for name, tensor in dense.items():
+            tensor.copy_(copy_of(export.dense[name]))
+    for name, table in tables.items():
+        _serve(table, export.tables[name])
+    return model.eval()
+
+
+def open_table(kind: type[_Table], path: str | os.PathLike[str], name: str | None, given: Mapping[str, Any]) -> _Table:
+    """Implements ``Embedding.open``."""
+    tables = MappedExport(Path(path)).tables
+    if name is None and len(tables) == 1:
+        (name,) = tables
+    if name not in tables:
+        raise ConfigError(
+            f"{path} has {len(tables)} tables" if name is None else f"{path} has no table {name!r}",
+            why=f"it has {', '.join(map(repr, tables))}" if tables else "",
+            fix=f"{kind.__name__}.open(path, {next(iter(tables))!r})" if tables else "",
+        )
+    rows = tables[name]
+    options: dict[str, Any] = {"padding_idx": rows.options.padding_idx, "dtype": getattr(torch, rows.spec.dtype)}
+    if issubclass(kind, EmbeddingBag):
+        options |= {"mode": rows.options.mode, "include_last_offset": rows.options.include_last_offset}
+        if given.get("mode", rows.options.mode) is None:
+            raise ConfigError(f"{path} does not say how to pool the rows", fix='EmbeddingBag.open(path, mode="mean")')
+    with torch.random.fork_rng(devices=[]):  # creating a table draws a seed, which must not advance the script's RNG
+        table = kind(rows.spec.width, **{**options, **given})
+    _serve(table, rows)
+    return table.eval()
+
+
+def _serve(table: Embedding, rows: MappedRows) -> None:
+    window = table.window
+
+    def refuse_training(ids: Tensor) -> None:
+        if window.weight.requires_grad and torch.is_grad_enabled() and window.rows is rows:
+            raise ConfigError(
+                f"an Embedding that reads its rows from {rows.path} cannot be trained",
+                fix="table.requires_grad_(False); or load its state_dict() into a new module, and train that",
+            )
+
+    window.rows, window.on_lookup = rows, refuse_training
+    if rows.rare is not None:
+        table.rare = nn.Parameter(rows.rare.to(table.weight))
+    elif hasattr(table, "rare"):
+        del table.rare
+    table.requires_grad_(False).zero_grad()
+
+
+def _check_fit(path: str | os.PathLike[str], wanted: Mapping[str, str], found: Mapping[str, str]) -> None:
+    if wrong := [name for name in {**wanted, **found} if wanted.get(name) != found.get(name)]:
+        told = [
+            f"{name or 'the module itself'} is {wanted.get(name, 'missing')} in the model and "
+            f"{found.get(name, 'missing')} in the file"
+            for name in wrong[:3]
+        ]
+        raise ConfigError(
+            f"{path} does not fit the model",
+            why="; ".join(told) + (f"; and {len(wrong) - 3} more" if len(wrong) > 3 else ""),
+            fix="build the model as in training",
+        )
+
+
+def _tables(model: nn.Module) -> dict[str, Embedding]:
+    return {name: module for name, module in model.named_modules() if isinstance(module, Embedding)}
+
+
+def _dense(model: nn.Module) -> dict[str, Tensor]:
+    """Returns the parameters and persistent buffers, except the tables' ``weight``. Avoids ``state_dict()``, which
+    would copy all rows.
+    """
+    skipped = {id(table.weight) for table in _tables(model).values()}
+    for name, module in model.named_modules():
+        if type(module).get_extra_state is not nn.Module.get_extra_state:
+            raise ConfigError(
+                f"{name or 'the model'} has get_extra_state(); an export has only parameters and buffers",
+                fix="keep that state in a buffer, or export each table: table.export(path)",
+            )
+        skipped |= {id(module._buffers.get(key)) for key in module._non_persistent_buffers_set}
+    return {name: one for name, one in (*model.named_parameters(), *model.named_buffers()) if id(one) not in skipped}
+
+
+def _stored(name: str, tensor: Any) -> safetensors.Tensor:
+    values = tensor.home.saved() if is_remote(tensor) else tensor
+    return safetensors.Tensor(dtype_name(values.dtype, name), tuple(values.shape), bytes_of(values))
+
+
+def _options(table: Embedding) -> LookupOptions:
+    padding = None if table.padding_idx is None else (int(table.padding_idx) + 2**63) % 2**64 - 2**63
+    if isinstance(table, EmbeddingBag):
+        return LookupOptions(padding, table.mode, bool(table.include_last_offset))  # type: ignore[arg-type]
+    return LookupOptions(padding)

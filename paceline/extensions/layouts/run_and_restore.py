@@ -1,0 +1,64 @@
+"""Runs a function in this process, then restores the model and the RNG states. Replaces the forked trial run of
+``run_in_fork.py`` for models on a GPU, which a forked process cannot use."""
+
+from __future__ import annotations
+
+import traceback
+from collections import deque
+from collections.abc import Callable, Iterable
+from copy import copy
+from itertools import chain
+from typing import Any, TypeVar
+
+import torch
+from torch import nn
+
+from paceline.core.checkpoint.script_state import load_random_states, random_states
+from paceline.core.process.run_in_fork import CopyFailed
+from paceline.errors import ConfigError
+from paceline.extensions.layouts.layers import without_hooks
+from paceline.extensions.layouts.reachable_state import containers_of
+
+T = TypeVar("T")
+
+
+def in_place(model: nn.Module, work: Callable[[], T]) -> T:
+    """Runs ``work``, undoes its changes to ``model`` and the RNGs, and returns its result. Raises CopyFailed, or the
+    ConfigError that ``work`` raised.
+
+    Restores the model's tensors and gradients, and all attributes, lists, dicts and sets that its code can reach.
+    Assignments to global variables are not undone.
+    """
+    numbers, dtype = random_states(), torch.get_default_dtype()
+    tensors = {id(tensor): tensor for tensor in (*model.parameters(), *model.buffers())}.values()
+    before = [(t, t.data, t.grad, getattr(t, "_post_accumulate_grad_hooks", None)) for t in tensors]
+    contents = [(container, copy(container)) for container in containers_of(model)]
+    failure = ""
+    try:
+        for parameter in model.parameters():
+            without_hooks(parameter)
+        for buffer in model.buffers():
+            buffer.data = buffer.data.clone()
+        return work()
+    except ConfigError:
+        raise
+    except Exception as error:  # noqa: BLE001  the user's script may raise anything
+        failure = traceback.format_exception_only(error)[-1].strip()
+    finally:
+        for container, content in contents:
+            if [*map(id, _flat(container))] != [*map(id, _flat(content))]:
+                container.clear()
+                (container.extend if isinstance(container, list | deque) else container.update)(content)
+        for tensor, data, gradient, hooks in before:
+            tensor.grad = None  # cleared first, because a gradient must be on the same device as ``data``
+            tensor.data, tensor.grad = data, gradient
+            if hooks:
+                tensor._post_accumulate_grad_hooks = hooks
+        torch.set_default_dtype(dtype)
+        torch.clear_autocast_cache()  # the cache may hold casts of the parameters on other devices
+        load_random_states(numbers)
+    raise CopyFailed(failure)  # raised outside ``except``, where the original error would keep the activations alive
+
+
+def _flat(container: Any) -> Iterable[Any]:
+    return chain(container, container.values()) if isinstance(container, dict) else container

@@ -1,0 +1,1 @@
+"""The proxy that represents a remote worker on the coordinator's host."""

@@ -1,0 +1,1 @@
+"""A worker on another host than the coordinator's."""

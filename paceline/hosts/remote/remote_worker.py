@@ -1,0 +1,66 @@
+"""Reports the output, signals, errors and end of a worker's process to its proxy.
+
+``adopted_worker.py`` does the same for a worker that needs no proxy.
+"""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+
+from paceline.core.process.file_snapshot import FileSnapshot
+from paceline.core.worker.worker import Worker
+from paceline.hosts.remote.remote_runtime import RemoteRuntime
+from paceline.hosts.remote.standby_checkpoint import StandbyCheckpointer
+from paceline.network.link_events import LinkEnded
+from paceline.protocol import messages
+from paceline.protocol.hosts import remote_messages
+
+
+class RemoteWorker:
+    """Reports the output, signals, errors and end of a remote worker's process to its proxy."""
+
+    def __init__(self, runtime: RemoteRuntime) -> None:
+        self.worker, self._runtime, self._line = Worker(runtime), runtime, runtime.line
+        self.rank, self.job, self.directory, self.tell = (
+            runtime.rank,
+            runtime.job,
+            runtime.directory,
+            runtime.show_notice,
+        )
+
+    @property
+    def is_over(self) -> bool:
+        """True if nothing more can be reported to the coordinator: the script has finished or failed, or the
+        coordinator or a server is lost."""
+        return self._line.is_over
+
+    def stand_by(self, agent: socket.socket, files: FileSnapshot) -> None:
+        """Makes this worker save a checkpoint of the last step if the coordinator's machine is lost.
+
+        ``agent``: the socket on which this machine's agent process requests that. Call this before the script runs.
+        """
+        self._runtime.last_step = StandbyCheckpointer(self._runtime, agent, files)
+
+    def printed(self, data: bytes) -> None:
+        """Sends the script's output to the worker's log on the coordinator's host. Any thread may call this."""
+        with suppress(LinkEnded):
+            self._line.link.send(remote_messages.Printed(data))
+
+    def terminated(self, *, comes_again: bool) -> None:
+        """Asks all workers to stop after the same step, since this process got a SIGTERM. ``comes_again``: the process
+        may start again. Any thread may call this method."""
+        with suppress(LinkEnded):
+            self._line.link.send(remote_messages.Terminated(comes_again))
+
+    def finish(self) -> None:
+        """Reports that the script has ended. Raises SystemExit if the run was stopped, or if the coordinator or a
+        server is lost."""
+        self.worker.finish()
+
+    def broke(self, failure: messages.Failed) -> None:
+        if not self.is_over:
+            self._runtime.broke(failure)
+
+    def abandon(self) -> None:
+        self._runtime.abandon()

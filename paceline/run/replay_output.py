@@ -1,0 +1,67 @@
+"""Suppresses the script's ``print`` output in epochs that train nothing: those that a restarted or resumed script
+replays, and those after the end of training.
+
+The script gets only one dummy batch in each of them, so the losses that it prints are meaningless.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable
+from typing import Any, TextIO, cast
+
+from paceline.core.process.source_loops import RunningLoop, running_loops
+
+_AFTER_END = "what the script prints in its remaining epochs is left out"
+LEFT_OUT = "the script repeats finished epochs; what it prints there is left out"
+
+
+class RepeatedOutput:
+    """Replaces ``sys.stdout``, and drops the output while the script replays finished epochs. Is never uninstalled,
+    because Python 3.11 crashes if ``sys.stdout`` changes during a ``print``. ``is_silenced``: also True while it
+    replays single batches."""
+
+    def __init__(self, is_silenced: Callable[[], bool], tell: Callable[[str], None], notice: str = LEFT_OUT) -> None:
+        self._stream, self._is_silenced, self._tell, self._notice = sys.stdout, is_silenced, tell, notice
+        self._has_told = False
+        sys.stdout = cast("TextIO", self)
+
+    def write(self, text: str) -> int:
+        if not self._is_silenced():
+            return self._stream.write(text)
+        if not self._has_told:
+            self._has_told = True
+            self._tell(self._notice)
+        return len(text)
+
+    def writelines(self, lines: Iterable[str]) -> None:
+        for line in lines:
+            self.write(line)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
+class OutputAfterEnd:
+    """Drops the output of the loop over epochs, from the first step of an epoch that starts after training has ended.
+
+    What the script prints after that loop is shown, and so are loops that only evaluate.
+    """
+
+    def __init__(self, tell: Callable[[str], None]) -> None:
+        self._tell = tell
+        self._enclosing_loop: RunningLoop | None = None  # around the latest loop over a loader, after the end
+        self._silenced_loop: RunningLoop | None = None
+
+    def before_epoch(self, *, has_training_ended: bool) -> None:
+        loops = running_loops() if has_training_ended else []
+        self._enclosing_loop = next((loop for loop in loops if not loop.is_fetching_item()), None)
+
+    def on_step(self) -> None:
+        if self._enclosing_loop is not None:
+            if self._silenced_loop is None:
+                RepeatedOutput(self._is_silenced, self._tell, _AFTER_END)
+            self._silenced_loop = self._enclosing_loop
+
+    def _is_silenced(self) -> bool:
+        return self._silenced_loop is not None and self._silenced_loop.is_running()

@@ -1,0 +1,116 @@
+"""Reserves the coordinator's ports, creates the job key and starts processes, for torchrun and Ray alike.
+
+Does not import torch, which processes that only start a run do not need.
+"""
+
+from __future__ import annotations
+
+import secrets
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any
+
+import msgspec
+
+from paceline.config import Job
+from paceline.errors import ConfigError
+from paceline.network.job_key import FILE_VARIABLE, KEY_BYTES, VARIABLE
+from paceline.network.listener import hold
+from paceline.starters.ssh.ssh_hosts import in_any_shell
+
+
+def hold_ports(host: str, job: Job) -> list[socket.socket]:
+    """Reserves a port for each worker that the run may have, then one for each remote server, until the sockets are
+    closed. The ports count up from the job's port; if that is 0, any free ports are used. Raises HostError."""
+    count = job.places + len(job.servers_elsewhere)
+    return [hold(host, job.port + place if job.port else 0) for place in range(count)]
+
+
+def ports_of(job: Job, held: Sequence[socket.socket]) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Returns the ports of workers by rank, and of servers by number; 0 for a server on the coordinator's host."""
+    ports = [sock.getsockname()[1] for sock in held]
+    elsewhere = dict(zip(job.servers_elsewhere, ports[job.places :], strict=True))
+    return tuple(ports[: job.places]), tuple(elsewhere.get(server, 0) for server in range(job.servers))
+
+
+def told(host: str, why: str, held: list[socket.socket], *, insecure: bool) -> str:
+    """Returns a line that tells the user at which address and ports workers connect."""
+    ports = [sock.getsockname()[1] for sock in held]
+    in_row = ports == list(range(ports[0], ports[0] + len(ports)))
+    which = f"ports {ports[0]} to {ports[-1]}" if in_row else "free ports"
+    which = f"port {ports[0]}" if len(ports) == 1 else which
+    return f"coordinator at {host} ({why}), {which}, {'not encrypted' if insecure else 'TLS 1.3'}"
+
+
+def address_towards(host: str) -> str:
+    """Returns the address that this machine uses to reach ``host``. Sends nothing."""
+    family, kind, _, _, there = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
+    with socket.socket(family, kind) as sock:
+        sock.connect(there)
+        return str(sock.getsockname()[0])
+
+
+def warn_insecure() -> None:
+    sys.stderr.write(
+        "paceline: warning: connections are neither encrypted nor authenticated (--insecure, PACELINE_INSECURE); "
+        "anyone who reaches the ports can read and change the training\n"
+    )
+
+
+@contextmanager
+def own_key(environment: MutableMapping[str, str]) -> Iterator[str]:
+    """Creates a job key if the user has given none, and yields it in hex; else yields "". The coordinator's processes
+    read the key from their environment, which only this user can read."""
+    if environment.get(FILE_VARIABLE) or environment.get(VARIABLE):
+        yield ""
+        return
+    environment[VARIABLE] = secrets.token_hex(KEY_BYTES)
+    try:
+        yield environment[VARIABLE]
+    finally:
+        environment.pop(VARIABLE, None)
+
+
+def is_insecure(environment: Mapping[str, str]) -> bool:
+    """True if PACELINE_INSECURE turns encryption off. Raises ConfigError if there is a job key too."""
+    name = "PACELINE_INSECURE"
+    text = environment.get(name, "").strip().lower()
+    if text not in ("", "0", "1", "true", "false", "yes", "no", "on", "off"):
+        raise ConfigError(f"{name} is {text!r}; it must be 1 or 0", fix=f"unset {name}")
+    insecure = text in ("1", "true", "yes", "on")
+    if insecure and (environment.get(FILE_VARIABLE) or environment.get(VARIABLE)):
+        raise ConfigError(f"{name} is set, and a job key too", fix=f"unset {name}, to encrypt connections with the key")
+    return insecure
+
+
+def start_process(
+    module: str,
+    order: Any,
+    *arguments: int,
+    over: Sequence[str] = (),
+    python: Sequence[str] = (sys.executable,),
+    **options: Any,
+) -> subprocess.Popen[bytes]:
+    """Starts a process that calls ``main(*arguments)`` of ``module``, and writes ``order`` as JSON to its stdin.
+
+    ``over``: an ssh command prefix, to start the process on another host. ``python``: the command that starts Python.
+    ``options``: arguments for Popen.
+    """
+    root = str(Path(__file__).resolve().parents[2])
+    code = f"import sys; sys.path.append({root!r}); from {module} import main; main{arguments}"
+    command = [*python, "-P", "-c", code]
+    process = subprocess.Popen([*over, in_any_shell(*command)] if over else command, stdin=subprocess.PIPE, **options)
+    assert process.stdin is not None
+    # An order with the user's files does not fit into the pipe, and the process may read it only a minute later.
+    threading.Thread(target=_write_all, args=(process.stdin, msgspec.json.encode(order)), daemon=True).start()
+    return process
+
+
+def _write_all(pipe: IO[bytes], data: bytes) -> None:
+    with suppress(BrokenPipeError), pipe:
+        pipe.write(data)

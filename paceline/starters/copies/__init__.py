@@ -1,0 +1,1 @@
+"""Replicates a run and its latest checkpoint to a second host."""

@@ -1,0 +1,1 @@
+"""Starts a run over SSH, with an agent on each host."""

@@ -1,0 +1,1 @@
+"""Joins the processes that torchrun has started into a run."""

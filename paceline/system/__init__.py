@@ -1,0 +1,1 @@
+"""What the package needs of Linux: system calls, shared memory, processes. Knows nothing of training."""

@@ -1,0 +1,49 @@
+"""Sleeps until a word in shared memory changes: Linux's futex, which Python does not offer.
+
+A process reads the word, checks its condition, and sleeps only if the word still has the value that it read. The kernel
+compares under its own lock, so no wake-up is lost.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import platform
+import sys
+from functools import cache
+
+from paceline.errors import HostError
+from paceline.system.system_calls import libc
+
+_CALL_NUMBER = {"x86_64": 202, "aarch64": 98, "arm64": 98, "riscv64": 98, "ppc64le": 221}
+_WAIT, _WAKE = 0, 1  # futex operations; their PRIVATE variants would work only within one process
+_EVERYONE = 2**31 - 1
+
+
+class _Timespec(ctypes.Structure):
+    _fields_ = (("seconds", ctypes.c_long), ("nanoseconds", ctypes.c_long))
+
+
+@cache
+def _number() -> int:
+    number = _CALL_NUMBER.get(platform.machine())
+    if not sys.platform.startswith("linux") or number is None or sys.byteorder != "little":
+        raise HostError(
+            f"several workers need Linux on x86-64, ARM64, RISC-V or little-endian POWER; this is "
+            f"{platform.system()} on {platform.machine()}",
+            fix="train in one process: python SCRIPT",
+        )
+    return number
+
+
+def wait(address: int, seen: int, timeout_s: float) -> None:
+    """Sleeps while the 32-bit word at ``address`` equals ``seen``, at most ``timeout_s`` seconds. May return early
+    without a reason, so the caller checks its condition in a loop."""
+    span = ctypes.byref(_Timespec(int(timeout_s), int(timeout_s % 1 * 1e9)))
+    if libc().syscall(_number(), ctypes.c_void_p(address), _WAIT, ctypes.c_uint32(seen), span, None, 0):
+        code = ctypes.get_errno()
+        assert code in (errno.EAGAIN, errno.ETIMEDOUT, errno.EINTR), f"futex wait failed: errno {code}"
+
+
+def wake(address: int) -> None:
+    libc().syscall(_number(), ctypes.c_void_p(address), _WAKE, _EVERYONE, None, None, 0)

@@ -1,0 +1,224 @@
+"""Claims about where a value comes from: flag, environment, file, default, in that order."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from paceline.cli.parsing.options import OPTIONS, TRUTHS, ShowFlags, notes_of_variables, resolve, show_flags, variable
+from paceline.config import Job
+from paceline.errors import UsageError
+from paceline.paces import Bounded
+
+PLACES = ("flag", "environment", "file")
+
+
+@given(given_in=st.sets(st.sampled_from(PLACES)))
+def test_the_first_place_that_has_a_value_wins(tmp_path_factory: pytest.TempPathFactory, given_in: set[str]) -> None:
+    path = tmp_path_factory.mktemp("config") / "config.toml"
+    path.write_text("workers = 30\n" if "file" in given_in else "")
+    flags = {"workers": "10"} if "flag" in given_in else {}
+    environment = {"PACELINE_WORKERS": "20"} if "environment" in given_in else {}
+
+    settings = resolve(flags, environment, str(path), defaults={"workers": 5})
+
+    winner = next((place for place in PLACES if place in given_in), "default")
+    expected = {
+        "flag": (10, "--workers"),
+        "environment": (20, "PACELINE_WORKERS"),
+        "file": (30, str(path)),
+        "default": (5, "default"),
+    }
+    assert (settings.job("train").workers, settings.sources["workers"]) == expected[winner]
+
+
+def test_every_option_can_stand_in_the_environment() -> None:
+    texts = {
+        "workers": "3",
+        "servers": "2",
+        "max_workers": "9",
+        "max_servers": "2",
+        "pace": "bounded:4",
+        "assign": "hash",
+        "data": "shared",
+        "staleness_damping": "1",
+        "balance": "0",
+        "split_batches": "0",
+        "check_first_step": "off",
+        "slow": ",",
+        "compensate": "0.5",
+        "clip": "0.5",
+        "restarts": "5",
+        "min_workers": "2",
+        "hang_timeout": "60",
+        "checkpoint_every": "500",
+        "keep": "4",
+        "save_variables": "64",
+        "allow_changes": "1",
+        "threads": "2",
+        "seed": "7",
+        "steps": "10",
+        "epochs": "4",
+        "until_loss": "0.5",
+        "patience": "6",
+        "run_dir": "elsewhere",
+        "engine": "ray",
+        "hosts": "localhost,10.0.0.7",  # without effect here
+        "standby": "none",
+        "ray_address": "10.0.0.1:6379",
+        "gpus": "0.5",
+        "interface": "eth1",
+        "port": "29600",
+        "insecure": "1",
+        "servers_apart": "1",
+        "server_hosts": "2",
+        "codec": "none",
+        "layout": "none",
+        "return_timeout": "90",
+        "begin_with": "first.safetensors",
+        "leave": "last.safetensors",
+        "apart": ",",  # none: they need pace sync
+        "party": ",",
+        "track": "wandb",
+        "watch_gradients": "10",
+        "profile": "0",
+        "adapt": ",",  # as engine is ray
+    }
+    at_sync = {"batches_per_step": "8", "audit": "0.01"}
+    assert {*texts, *at_sync} == set(OPTIONS)
+    audited = resolve({}, {variable(option): text for option, text in at_sync.items()}).job("train")
+    assert (audited.batches_per_step, audited.audit) == (8, 0.01)
+    environment = {variable(option): text for option, text in texts.items()}
+
+    settings = resolve({}, environment)
+
+    assert settings.job("train") == Job(
+        "train",
+        workers=3,
+        servers=2,
+        max_workers=9,
+        max_servers=2,
+        pace=Bounded(4),
+        assign="hash",
+        data="shared",
+        staleness_damping=True,
+        check_first_step="off",
+        slow=",",
+        compensate=0.5,
+        clip=0.5,
+        restarts=5,
+        min_workers=2,
+        hang_timeout=60.0,
+        checkpoint_every=500,
+        keep=4,
+        save_variables=64,
+        allow_changes=True,
+        threads=2,
+        seed=7,
+        steps=10,
+        epochs=4,
+        until_loss=0.5,
+        patience=6,
+        run_dir=Path("elsewhere"),
+        engine="ray",
+        hosts="localhost,10.0.0.7",
+        standby="none",
+        ray_address="10.0.0.1:6379",
+        gpus=0.5,
+        interface="eth1",
+        port=29600,
+        insecure=True,
+        servers_apart=True,
+        server_hosts=2,
+        codec="none",
+        return_timeout=90.0,
+        begin_with="first.safetensors",
+        leave="last.safetensors",
+        apart=",",
+        party=",",
+        track="wandb",
+        watch_gradients=10,
+        adapt=",",
+    )
+    truths = dict.fromkeys(TRUTHS, True) | {"balance": False, "split_batches": False}  # they need pace sync
+    assert dict(settings.sources) == {option: variable(option) for option in texts} | dict.fromkeys(at_sync, "default")
+    assert settings.job("train") == resolve(texts | truths, {}).job("train")
+
+
+@pytest.mark.parametrize(
+    ("flags", "variables", "file"),
+    [
+        ({"server_hosts": "own:2"}, {}, ""),
+        ({}, {"PACELINE_SERVER_HOSTS": "own:2"}, ""),
+        ({}, {}, "server_hosts = 'own:2'"),
+        ({"servers_apart": True, "server_hosts": "2"}, {}, ""),
+        ({"server_hosts": "2"}, {"PACELINE_SERVERS_APART": "1"}, ""),
+        ({}, {"PACELINE_SERVER_HOSTS": "2"}, "servers_apart = true"),
+        ({"server_hosts": "own:2"}, {"PACELINE_SERVER_HOSTS": "3"}, "server_hosts = 1"),
+    ],
+)
+def test_servers_get_hosts_of_their_own_from_every_source(
+    tmp_path: Path, flags: dict[str, Any], variables: dict[str, str], file: str
+) -> None:
+    (tmp_path / "a.toml").write_text(f"engine = 'ray'\nservers = 4\n{file}\n")
+    settings = resolve(flags, variables, str(tmp_path / "a.toml"))
+    assert settings.job("train") == Job("train", engine="ray", servers=4, servers_apart=True, server_hosts=2)
+
+
+def test_nothing_set_is_the_jobs_own_default() -> None:
+    settings = resolve({}, {"PACELINE_WORKERS": ""})
+    assert settings.job("train") == Job("train")
+    assert set(settings.sources.values()) == {"default"}
+
+
+def test_the_environment_can_name_the_file(tmp_path: Path) -> None:
+    (tmp_path / "a.toml").write_text("script = 'a.py'\nargs = ['--lr', '1']\nsteps = 9\n")
+    settings = resolve({}, {"PACELINE_CONFIG": str(tmp_path / "a.toml")})
+    assert (settings.script, settings.args, settings.job("a").steps) == ("a.py", ("--lr", "1"), 9)
+
+
+@pytest.mark.parametrize(
+    ("flags", "environment", "says"),
+    [
+        ({"workers": "two"}, {}, "--workers is 'two'; it must be a whole number"),
+        ({}, {"PACELINE_UNTIL_LOSS": "low"}, "PACELINE_UNTIL_LOSS is 'low'; it must be a number"),
+        (
+            {"checkpoint_every": "5 m"},
+            {},
+            "--checkpoint-every is '5 m'; it must be a number of steps, a time (30s",
+        ),
+        ({"pace": "synk"}, {}, "pace='sync'"),
+        ({"assign": "rond_robin"}, {}, "assign='round_robin'"),
+        ({"workers": "0"}, {}, "workers is 0; it must be 1 or more"),
+        ({"until_loss": "nan"}, {}, "until-loss is nan"),
+    ],
+)
+def test_a_value_that_does_not_fit_is_named_with_its_source(
+    flags: dict[str, str], environment: dict[str, str], says: str
+) -> None:
+    with pytest.raises(UsageError) as raised:
+        resolve(flags, environment).job("train")
+    assert says in str(raised.value)
+
+
+def test_switches_can_be_set_in_the_environment() -> None:
+    assert show_flags({"quiet": True}, {"PACELINE_JSON": "1"}) == ShowFlags(json=True, quiet=True)
+    assert show_flags({}, {"PACELINE_JSON": "off"}) == ShowFlags()
+    with pytest.raises(UsageError, match="PACELINE_JSON is 'maybe'"):
+        show_flags({}, {"PACELINE_JSON": "maybe"})
+
+
+def test_variables_that_are_nearly_ours_are_told() -> None:
+    ours = ["PACELINE_EPOCHS", "PACELINE_RUN_DIR", "PACELINE_JSON", "PACELINE_RESUME", "PACELINE_JOB_KEY_FILE"]
+    others = ["PATH", "MY_PACELINE_X", "PACELINER"]
+    assert notes_of_variables(dict.fromkeys([*ours, *others], "1")) == []
+    wrong = ["PACELINE_WORKER", "PACELINE_EPOCS", "PACELINE_VERBOSITY"]
+    fixes = [note.rpartition("fix:")[2].strip() for note in notes_of_variables(dict.fromkeys(wrong, "3"))]
+    assert fixes == ["export PACELINE_EPOCHS=3", "unset PACELINE_VERBOSITY", "export PACELINE_WORKERS=3"]
+
+
+def test_hosts_set_the_number_of_workers() -> None:
+    job = resolve({"hosts": "localhost:2,10.0.0.7"}, {"PACELINE_WORKERS": "9"}).job("train")
+    assert (job.engine, job.workers, job.places) == ("ssh", 3, 3)

@@ -1,0 +1,50 @@
+"""Claims about the reasons that a run gives for figures that look like wasted time."""
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from paceline.cli.terminal.slowdown_diagnosis import why_slower, why_waited
+from paceline.config import Job
+from tests.support.played import summary
+
+
+@pytest.mark.parametrize(
+    ("workers", "waiting", "seconds", "reason"),
+    [
+        (4, 0.1, 2.0, ""),
+        (4, 0.5, 2.0, "4 workers share 2 cores: use --workers 2"),
+        (2, 0.5, 0.02, "steps of 1.0 ms are too short for 2 workers: use a larger batch_size"),
+        (2, 0.5, 2.0, "step times vary; is the machine busy?"),
+    ],
+)
+def test_waiting_is_explained_with_what_to_change(workers: int, waiting: float, seconds: float, reason: str) -> None:
+    job = Job("train", workers=workers)
+    end = msgspec.structs.replace(summary(job, Path("runs/a")), waiting=waiting, seconds=seconds)
+    assert why_waited(job, end, cores=2) == reason
+
+
+def test_a_slow_worker_is_named_even_if_the_others_waited_little() -> None:
+    job = Job("train", workers=2)
+    end = msgspec.structs.replace(summary(job, Path("runs/a")), waiting=0.1, slow_worker="worker 1 was slow")
+    assert why_waited(job, end, cores=2) == "worker 1 was slow"
+
+
+def test_waiting_for_a_lost_machine_is_not_blamed_on_the_network() -> None:
+    job = Job("train", workers=2, engine="ray")
+    end = msgspec.structs.replace(summary(job, Path("runs/a")), waiting=0.5, bytes_sent=1000)
+    assert "exchange gradients" in why_waited(job, end, cores=2)
+    assert why_waited(job, end, cores=2, has_lost=True) == ""
+
+
+def test_a_speed_below_one_process_is_explained() -> None:
+    assert why_slower(Job("text", workers=3), 0.5, cores=2) == "3 workers share 2 cores"
+    assert "too small to gain" in why_slower(Job("text", workers=2), 0.5, cores=2)
+    assert "already keeps 2 cores busy" in why_slower(Job("text", workers=2), 0.01, cores=2)
+
+
+def test_batches_that_do_not_divide_among_the_workers_explain_waiting() -> None:
+    job = Job("train", workers=2, batches_per_step=3)
+    end = msgspec.structs.replace(summary(job, Path("runs/a")), waiting=0.3)
+    assert why_waited(job, end, cores=2) == "a step of 3 batches cannot be divided equally among 2 workers"

@@ -1,0 +1,61 @@
+"""Claims about a run whose disk becomes full: nothing raises an error, and no line is lost if there is space again."""
+
+from __future__ import annotations
+
+import io
+import resource
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from paceline.core.epochs import reduce_history
+from paceline.core.epochs.reduce_history import PastSums
+from paceline.core.launcher.forked_process import WorkerLog
+from paceline.core.launcher.run_files import LineWriter
+from paceline.core.memory.reduce_buffer import Numbers
+
+
+@contextmanager
+def files_end_at(size_bytes: int) -> Iterator[None]:
+    """Lets no file of this process grow beyond this size, as if the disk were full."""
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+
+
+def test_lines_are_whole_and_in_order_once_there_is_space(tmp_path: Path) -> None:
+    lines = LineWriter(tmp_path / "metrics.jsonl")
+    lines.write(b"first\n")
+    with files_end_at(10):
+        lines.write(b"second\n")
+        lines.write(b"third\n")
+        has_failed = lines.error is not None
+    assert has_failed
+    lines.write(b"fourth\n")
+    assert lines.error is None
+    lines.close()
+    assert (tmp_path / "metrics.jsonl").read_bytes() == b"first\nsecond\nthird\nfourth\n"
+
+
+def test_a_script_can_print_while_its_log_cannot_grow() -> None:
+    with io.TextIOWrapper(io.BufferedWriter(WorkerLog("/dev/full", "w")), line_buffering=True) as log:
+        for _ in range(3):
+            print("epoch", file=log)
+
+
+def test_sums_have_their_space_before_the_disk_is_full(tmp_path: Path) -> None:
+    past = PastSums(tmp_path)
+    file = tmp_path / reduce_history.NAME
+    if not file.stat().st_blocks:
+        pytest.skip("this file system reserves no space")
+    end, total = 0, Numbers.of(bytes(8), 1, 0)
+    for step in range(3_000):
+        end = past.write_sum(end, 1, step, total, goes_on=False)
+        taken_bytes = 512 * file.stat().st_blocks
+        assert taken_bytes >= end + 30_000
+    assert file.stat().st_size == end

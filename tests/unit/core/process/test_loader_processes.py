@@ -1,0 +1,32 @@
+"""A loader's process ends with its worker, on every kernel."""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+import subprocess
+
+import pytest
+
+from paceline.core.process.loader_processes import end_with
+
+
+@pytest.mark.parametrize("error", [errno.ENOSYS, errno.EPERM])
+def test_a_process_ends_with_another_where_the_kernel_has_no_pidfd(monkeypatch: pytest.MonkeyPatch, error: int) -> None:
+    def refuse(pid: int) -> int:
+        raise OSError(error, os.strerror(error))
+
+    monkeypatch.setattr(os, "pidfd_open", refuse, raising=False)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as worker:
+        if not (loader := os.fork()):
+            try:
+                signal.signal(signal.SIGALRM, signal.SIG_DFL)
+                signal.alarm(60)
+                end_with(worker.pid)
+                os.kill(worker.pid, signal.SIGKILL)
+                signal.pause()
+            finally:
+                os._exit(2)
+        assert os.waitstatus_to_exitcode(os.waitpid(loader, 0)[1]) == 1
+    assert worker.returncode == -signal.SIGKILL

@@ -1,0 +1,153 @@
+"""Claims about what a process reads when the user's files have changed since the snapshot. The oracle is plain Python
+with the files as they were."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from paceline.core.process.entrypoint import Script
+from paceline.core.process.file_snapshot import take_snapshot
+
+WORKER = """
+import pathlib, sys, msgspec
+from paceline.core.process import file_snapshot, main_module, snapshot_reads
+from paceline.core.process.user_traceback import user_traceback
+snapshot = msgspec.json.decode(sys.stdin.read(), type=file_snapshot.FileSnapshot)
+snapshot_reads.read_from(snapshot, pathlib.Path(sys.argv[1]), "worker 1")
+try:
+    main_module.run(sys.argv[2], sys.argv[3:])
+except ZeroDivisionError as error:
+    sys.exit(user_traceback(error))
+"""
+
+READS = {
+    "train.py": """
+import configparser, inspect, json, os, pathlib, runpy, sys
+sys.path.append(os.path.join(os.path.dirname(__file__), ".."))
+import nets
+from src.common import fail
+with open("a.json") as file:
+    print(json.load(file), file.name, os.path.exists("a.json"), pathlib.Path("a.json").read_bytes())
+parser = configparser.ConfigParser()
+print(parser.read("conf/b.ini"), parser.sections(), runpy.run_path("c.py")["c"])
+print(__file__, nets.__file__, nets.deep.depth, inspect.getsource(fail))
+fail()
+""",
+    "nets/__init__.py": "from . import deep",
+    "nets/deep.py": "depth = 1",
+    "../src/common.py": "def fail():\n    return 1 / 0\n",
+    "a.json": "[1]",
+    "conf/b.ini": "[one]",
+    "c.py": "c = 1",
+}
+
+
+class Project:
+    """The user's files in the current folder, and their snapshot."""
+
+    def __init__(self, files: dict[str, str], *command: str) -> None:
+        self.write(files)
+        self._command, self._directory = command or ("train.py",), Path.cwd().parent / "run"
+        self._directory.mkdir()
+        self._snapshot = msgspec.json.encode(take_snapshot(Script(Path(self._command[0]), self._command[1:])))
+
+    def write(self, files: dict[str, str]) -> None:
+        for name, text in files.items():
+            Path(name).parent.mkdir(parents=True, exist_ok=True)
+            Path(name).write_text(text)
+
+    def worker(self, *args: str) -> tuple[str, str]:
+        command = [sys.executable, "-P", "-c", WORKER, str(self._directory), *self._command, *args]
+        done = subprocess.run(command, input=self._snapshot.decode(), capture_output=True, text=True, timeout=60)
+        return done.stdout, done.stderr
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+
+
+@pytest.mark.parametrize("change", ["none", "edited", "deleted"])
+def test_a_new_process_does_what_python_did_at_the_start(change: str) -> None:
+    project = Project(READS)
+    plain = subprocess.run([sys.executable, "train.py"], capture_output=True, text=True)
+    assert "ZeroDivisionError" in plain.stderr
+    if change == "edited":
+        project.write(dict.fromkeys(READS, "\n\nedited"))
+    elif change == "deleted":
+        shutil.rmtree("../src")
+        for name in set(READS) - {"../src/common.py"}:
+            Path(name).unlink()
+    out, err = project.worker()
+    notes = [line for line in err.splitlines(keepends=True) if line.startswith("paceline: note: ")]
+    assert (out, err.removeprefix("".join(notes)).strip()) == (plain.stdout, plain.stderr.strip())
+    assert len(notes) == {"none": 0, "edited": len(READS), "deleted": 2}[change]
+    assert "paceline: " not in project.worker()[1]  # each file is named once in a run
+
+
+def test_python_gets_the_edited_module_after_a_worker_has_run_the_old_one() -> None:
+    project = Project({"tool/__main__.py": "from . import a", "tool/a.py": "print(1)"}, "-m", "tool")
+    project.write({"tool/__main__.py": "from . import a; print(3)", "tool/a.py": "print(2)"})
+    assert project.worker()[0] == "1\n"
+    assert subprocess.run([sys.executable, "-m", "tool"], capture_output=True, text=True).stdout == "2\n3\n"
+
+
+def test_a_module_that_is_edited_before_its_lazy_import_is_the_old_one() -> None:
+    project = Project({"train.py": "import os; os.system('echo print\\(22\\) >a.py'); import a", "a.py": "print(1)"})
+    assert project.worker()[0] == "1\n"
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        "Path('out/a.json').write_text('new')",
+        "Path('b').write_text('new'); os.replace('b', 'out/a.json')",
+        "shutil.rmtree('out'); os.mkdir('b'); Path('b/a.json').write_text('new'); os.rename('b', 'out')",
+        "os.system('printf new > out/a.json')",
+    ],
+)
+def test_a_file_that_the_run_has_written_is_read_as_it_is(write: str) -> None:
+    script = (
+        f"import os, shutil, sys\nfrom pathlib import Path\nif sys.argv[1:]: {write}\nprint(open('out/a.json').read())"
+    )
+    project = Project({"train.py": script, "out/a.json": "of an older run"})
+    out, err = project.worker("writes")
+    assert (out, "warning" in err) == ("new\n", "system" in write)
+    assert project.worker() == ("new\n", "")
+
+
+def test_a_module_that_the_run_generates_is_imported_as_it_is() -> None:
+    script = "import sys\nif sys.argv[1:]: open('made.py', 'w').write('print(22)')\nimport made"
+    project = Project({"train.py": script, "made.py": "print(1)"})
+    assert project.worker("writes") == project.worker() == ("22\n", "")
+
+
+def test_a_script_that_polls_a_file_sees_it_change() -> None:
+    script = "import os\nprint(open('go.txt').read())\nos.system('printf yes > go.txt')\nprint(open('go.txt').read())"
+    project = Project({"train.py": script, "go.txt": "no"})
+    project.write({"go.txt": "not yet"})
+    assert project.worker()[0] == "no\nyes\n"
+
+
+@pytest.mark.parametrize(
+    ("script", "name", "text"),
+    [
+        ("open('a.npy', 'rb').read()", "a.npy", "\0"),
+        ("import os; os.open('a.json', os.O_RDONLY)", "a.json", "1"),
+        ("open('nosj.a'[::-1]).read()", "a.json", "1"),
+        ("exec('import a')", "a.py", "1"),
+    ],
+)
+def test_a_changed_file_that_cannot_be_replaced_is_named_once(script: str, name: str, text: str) -> None:
+    project = Project({"train.py": f"{script}\n{script}", name: text})
+    assert project.worker() == ("", "")
+    project.write({name: text * 2})
+    assert project.worker()[1].count(f"warning: worker 1 reads {name}, which is not as it was") == 1
+    assert project.worker() == ("", "")

@@ -1,0 +1,110 @@
+"""A loop that is moved to the position of an interrupted one continues with the same numbers."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from paceline.core.variables.frames import running_scopes
+from paceline.core.variables.loop_positions import loop_positions, restore_loop_positions, without_epoch
+
+PROGRESS_BAR = {}
+exec(compile("def bar(items):\n for item in items:\n  yield item", "/site-packages/bar.py", "exec"), PROGRESS_BAR)
+bar = PROGRESS_BAR["bar"]
+
+
+def plain(loader):
+    return [number for number, _ in enumerate(loader, 1)]
+
+
+def with_bar_inside(loader):
+    numbers = []
+    for number, _ in enumerate(bar(loader)):
+        numbers += [number]
+    return numbers
+
+
+def with_bar_outside(loader):
+    numbers = []
+    for number, _ in bar(enumerate(loader)):
+        numbers += [number]
+    return numbers
+
+
+def by_steps(loader):
+    numbers, batches = [], iter(())
+    for step in bar(range(100, 0, -2)):
+        try:
+            next(batches)
+        except StopIteration:
+            if numbers:
+                break
+            batches = iter(loader)
+            next(batches)
+        numbers += [step]
+    return numbers[1:]
+
+
+def zipped(loader):
+    numbers = []
+    for number, _ in zip(range(99), loader, strict=False):
+        numbers += [number]
+    return numbers
+
+
+def limited(loader):
+    numbers = []
+    for batch in itertools.islice(loader, 7):
+        numbers += [batch]
+    return numbers
+
+
+def scopes_of(function):
+    return {name: scope for name, scope in running_scopes().items() if f":{function.__qualname__}" in name}
+
+
+def interrupted(function):
+    """Returns the numbers of a loop over 9 batches, those of one that continues after 5, and the loops it names."""
+    saved, named = {}, []
+
+    def whole():
+        for batch in range(9):
+            if batch == 5:
+                saved.update(loop_positions(scopes_of(function)))
+            yield batch
+
+    def rest():
+        named.extend(restore_loop_positions(scopes_of(function), saved, is_within_epoch=True))
+        yield from range(5, 9)
+
+    return function(whole()), function(rest()), named
+
+
+@pytest.mark.parametrize("function", [plain, with_bar_inside, with_bar_outside, by_steps, limited])
+def test_a_loop_continues_with_its_numbers(function):
+    whole, rest, named = interrupted(function)
+    assert (rest, named) == (whole[5:], [])
+
+
+def test_a_loop_that_cannot_continue_exactly_is_named():
+    assert [text.startswith("the for loop in line") for text in interrupted(zipped)[2]] == [True]
+
+
+def test_sums_of_an_epoch_are_told_from_counters_of_the_run():
+    found = []
+
+    def loader():
+        found.append({name for _, name in without_epoch(scopes_of(train), {})[0]})
+        yield 1
+
+    def train():
+        step = 0
+        for _ in range(1):
+            total = 0
+            for batch in loader():
+                step, total = step + 1, total + batch
+        return step
+
+    train()
+    assert {"total", "step"} & found[0] == {"total"}

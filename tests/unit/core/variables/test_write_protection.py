@@ -1,0 +1,133 @@
+"""A script that catches up leaves the files of its run as they are, and the files that it makes anew are named."""
+
+from __future__ import annotations
+
+import builtins
+import io
+import os
+import re
+from pathlib import Path
+
+import pytest
+import safetensors.torch
+import torch
+
+from paceline.core.variables.restore_report import RestoreReport
+from paceline.core.variables.script_files import ScriptFiles
+
+REPLACED = {
+    os: ("truncate", "remove", "unlink", "rename", "replace", "link", "symlink", "mkdir", "rmdir"),
+    builtins: ("open",),
+    io: ("open",),
+    torch: ("save",),
+    safetensors.torch: ("serialize_file",),
+}
+IMPORTS = "import os, shutil, tempfile, numpy as np, torch, safetensors.torch\nfrom pathlib import Path\n"
+FILES = """
+os.mkdir("model")
+for name in ("best.pt", "best.npy", "log.txt", "model/weights"):
+    Path(name).write_text(f"true {name}")
+os.symlink("best.pt", "link.pt")
+"""
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Runs a script in a folder, and returns the names in its warning."""
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+
+    def run(script, *, is_restarted=True):
+        for path in Path().rglob("*"):
+            os.utime(path, (1, 1), follow_symlinks=False)
+        with monkeypatch.context() as patch:
+            for module, names in REPLACED.items():
+                for name in names:
+                    patch.setattr(module, name, getattr(module, name))
+            files, report, variables = ScriptFiles(tmp_path), RestoreReport(), {"repeats": False, "is_behind": True}
+            if is_restarted:
+                writes = files.protect(None)
+                writes.is_active, writes.is_repeating = lambda: variables["is_behind"], lambda: variables["repeats"]
+            exec(IMPORTS + script, variables)
+            if is_restarted:
+                writes.name_new_files(report)
+        return set(re.findall(r"[\w./]+", report.take_warning("").partition("\n")[0].partition(" run in ")[2]))
+
+    return run
+
+
+def contents():
+    return {str(path): path.is_file() and (path.is_symlink(), path.read_bytes()) for path in Path().rglob("*")}
+
+
+@pytest.mark.parametrize("repeats", [False, True])
+@pytest.mark.parametrize(
+    "script",
+    [
+        "torch.save(0, 'best.pt')",
+        "torch.save(0, f='link.pt')",
+        "torch.save(0, 'tmp'); os.replace('tmp', 'best.pt')",
+        "torch.save(0, 'tmp'); Path('tmp').replace('link.pt')",
+        "torch.save(0, 'tmp'); shutil.move('tmp', 'best.pt')",
+        "torch.save(0, 'tmp'); shutil.copy2('tmp', 'best.pt'); os.remove('tmp'); os.remove('best.pt')",
+        "fd, name = tempfile.mkstemp(dir='.'); os.close(fd); torch.save(0, name); os.rename(name, 'best.pt')",
+        "shutil.copyfile('log.txt', 'best.pt')",
+        "np.save('best.npy', [0])",
+        "safetensors.torch.save_file({}, 'model/weights')",
+        "Path('log.txt').rename('log.old')",
+        "os.truncate('log.txt', 0)",
+        "os.remove('link.pt'); os.symlink('log.txt', 'link.pt')",
+        "os.rename('model', 'model.old'); os.mkdir('model')",
+        "shutil.rmtree('model'); os.makedirs('model')",
+        "os.mkdir('tmp'); torch.save(0, 'tmp/weights'); shutil.rmtree('model'); os.rename('tmp', 'model')",
+        "os.mkdir('tmp'); torch.save(0, 'tmp/weights'); shutil.rmtree('model'); shutil.move('tmp', 'model')",
+    ],
+)
+def test_the_files_of_the_run_stay_as_they_are(script, repeats, start):
+    start(FILES, is_restarted=False)
+    before = contents()
+    assert (start(f"repeats = {repeats}\n{script}"), contents()) == (set(), before)
+
+
+def test_a_script_that_has_caught_up_writes_and_renames(start):
+    start(FILES, is_restarted=False)
+    start("is_behind = False; Path('tmp').write_text('new'); os.replace('tmp', 'best.pt')")
+    assert Path("best.pt").read_text() == "new"
+
+
+def test_new_logs_and_new_files_of_repeated_epochs_are_named(start):
+    script = """
+Path("settings.json").write_text("{}")
+Path("history.csv").write_text("loss")
+with open("log.txt", "a") as log:
+    repeats = True
+for name in ("history.csv", "deleted.pt", ".cache.pt", "tmp"):
+    torch.save(0, name)
+os.remove("deleted.pt")
+os.rename("tmp", "best.pt")
+"""
+    assert start(script) == {"history.csv", "log.txt", "best.pt"}
+
+
+def test_a_new_output_folder_is_named(start):
+    script = "os.mkdir(f'exp{len(os.listdir())}')"
+    start(script, is_restarted=False)
+    assert start(script) == {"exp1"}
+
+
+def test_a_script_that_looks_for_a_free_name_gets_its_own_folder_again(start):
+    script = """
+for number in range(9):
+    try:
+        os.mkdir(f"exp{number}")
+        break
+    except FileExistsError:
+        pass
+is_behind = False
+with open(f"exp{number}/log.txt", "a") as log:
+    log.write("line ")
+"""
+    Path("exp0").mkdir()
+    start(script, is_restarted=False)
+    start(script)
+    assert contents() == {"exp0": False, "exp1": False, "exp1/log.txt": (False, b"line line ")}

@@ -1,0 +1,291 @@
+"""Tables as offices save them: each column decides how it is read, and rows that are no data are left out."""
+
+from __future__ import annotations
+
+import io
+import re
+import sqlite3
+import warnings
+import zipfile
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import paceline
+from paceline.errors import ConfigError
+from tests.support.workbook import workbook
+
+
+def read(directory: Path, data: str | bytes, **how: Any) -> Any:
+    path = directory / "table"
+    path.write_bytes(data.encode() if isinstance(data, str) else data)
+    return paceline.read_table(path, **how)
+
+
+@pytest.mark.parametrize(
+    ("text", "wanted"),
+    [
+        ('pay,answers,size\n"1,234","1,2",1.5\n"500",3,2\n', [1234, 500]),
+        ("pay;size\n1.234;3,1\n500;3,2\n", [1234, 500]),  # another column shows the decimal mark
+        ("pay;sum\n1.234;1.003,1\n2.500;3,2\n", [1234, 2500]),
+        ("size,n\n1.234,1\n0.125,2\n12.5,3\n", [1.234, 0.125, 12.5]),
+        ("size,part\n1.234,0.125\n2.345,0.500\n", [1.234, 2.345]),
+        ("weight\tph\n1,250\t7.1\n0,750\t7.25\n", [1.25, 0.75]),
+        ("version,n\n3.1,1\n3.10,2\n", ["3.1", "3.10"]),
+        ("price,n\n3.10,1\n3.25,2\n", [3.1, 3.25]),
+        ("size\tn\n1.234\t0.5\n2.345\t0.7\n", [1.234, 2.345]),
+        ("size;pay\n2,5;1.234,50\n3;12\n", [2.5, 3]),
+        ('balance\n"-1.234,50"\n"+80,00"\n', [-1234.5, 80]),  # of a bank that separates fields by commas
+        ('answers,size\n"1,2",1.5\n3,2\n', ["1,2", "3"]),
+        ("size;n\n1.234;0.5\n2.51;2\n", [1.234, 2.51]),
+        ("size\tn\n1.234\t1\n2.51\t2\n", [1.234, 2.51]),
+        ("people,n\n12 345,1\n640 480,2\n", [12345, 640480]),
+        ("size,n\n640 480,1\n800 600,2\n", ["640 480", "800 600"]),
+        ("people;n\n12\u2019345;1\n640\u2019480;2\n", [12345, 640480]),
+        ("pay,n\n\uff11\uff12\uff0e\uff15,1\n#DIV/0!,2\n", [12.5, np.nan]),
+        ("room,n\n1E3,1\n10E2,2\n", ["1E3", "10E2"]),
+        ("rate,n\n1e+03,1\n1.5E2,2\n", [1000, 150]),
+        ("pressure,n\n1012.5,1\n1e3,2\n", [1012.5, 1000]),  # as R writes 1000
+        ("phone,n\n+4930123456,1\n", ["+4930123456"]),
+        ("country,n\nNA,1\nDE,\n,3\n", ["NA", "DE", ""]),
+        ("name,n\nNull,1\nNone,2\nKim,3\n", ["Null", "None", "Kim"]),
+        ("city,n\nBad\u00a0Ems,1\nBad Ems,2\n", ["Bad Ems", "Bad Ems"]),
+        ("code,n\nN123,1\nNA,2\n", ["N123", ""]),
+        ("is_late,n\nTRUE,1\nNA,2\n", [1, np.nan]),
+        ("born,n\n1998/05/14,1\n2040/5/1,2\n", ["1998-05-14", "2040-05-01"]),
+    ],
+)
+def test_a_column_is_read_by_its_own_cells(tmp_path: Path, text: str, wanted: list[Any]) -> None:
+    table = read(tmp_path, text)
+    column = table[table.names[0]]
+    if column.dtype.kind == "M":
+        column = column.astype("datetime64[D]").astype(str)
+    np.testing.assert_array_equal(column, wanted)
+
+
+@pytest.mark.parametrize(
+    ("text", "how", "wanted"),
+    [
+        ("pay;part\n1.234;3,1\n2.500;3.2\n", {"decimal": ","}, [1234, 2500]),
+        ("people;begins\n1.234;10.15\n2.500;9.30\n", {"decimal": ","}, [1234, 2500]),  # a time shows no decimal mark
+        ("people\tbegins\n1.234\t10.15\n987\t9.30\n", {"decimal": ","}, [1234, 987]),
+        ("people,begins\n1.234,10.15\n987,9.30\n", {"decimal": ","}, [1234, 987]),
+        ("people   n\n 1.234   1\n   987   2\n", {"decimal": ","}, [1234, 987]),
+        ("temp|n\n21.375|1\n", {"decimal": "."}, [21.375]),
+        ("weight\tn\n1,250\t1\n3,750\t2\n", {"decimal": ","}, [1.25, 3.75]),
+        ('weight,n\n"1,250",1\n"3,750",2\n', {"decimal": ","}, [1.25, 3.75]),
+        ("latitude;price\n52.520;1,5\n52.511;2,25\n", {"decimal": "."}, [52.52, 52.511]),
+        ("pay;n\n1,234 \u20ac;1\n", {"decimal": "."}, [1234]),
+        ("rate,n\n1.5,1\n-,2\n", {"na_values": ["-"]}, [1.5, np.nan]),
+        ('rate,n\n"1,5",1.5\nnd,2\n', {"decimal": ",", "na_values": ["nd"]}, [1.5, np.nan]),
+        ("people,n\n640 480,1\n", {"thousands": " "}, [640480]),
+    ],
+)
+def test_an_unclear_number_names_the_option_that_settles_it(
+    tmp_path: Path, text: str, how: dict[str, Any], wanted: list[float]
+) -> None:
+    name = re.split(r"\W", text)[0]
+    option = ", ".join(f"{option}={value!r}" for option, value in how.items())
+    with pytest.raises(ConfigError) as told:
+        read(tmp_path, text).floats(name)
+    assert option in str(told.value)
+    np.testing.assert_array_equal(read(tmp_path, text, **how).floats(name), wanted)
+
+
+@pytest.mark.parametrize(
+    ("text", "seen", "other", "otherwise"),
+    [
+        ('temp,n\n"12,5",1\n7,2\n', [12.5, 7], ".", ["12,5", "7"]),  # or several answers to one question
+        ("temp,n\n1.234,1.000\n12.480,2.000\n", [1.234, 12.48], ",", [1234, 12480]),
+    ],
+)
+def test_a_doubtful_decimal_mark_is_told(
+    tmp_path: Path, text: str, seen: list[float], other: str, otherwise: list[Any]
+) -> None:
+    with pytest.warns(UserWarning, match=f"decimal='{other}'") as told:
+        assert read(tmp_path, text).temp.tolist() == seen
+    assert len(told) == 1
+    assert read(tmp_path, text, decimal=other).temp.tolist() == otherwise
+
+
+@pytest.mark.parametrize("how", [{"decimal": "."}, {"dtype": {"size": str}}])
+@pytest.mark.filterwarnings("error")
+def test_an_option_that_settles_three_decimals_ends_the_warning(tmp_path: Path, how: dict[str, Any]) -> None:
+    assert float(read(tmp_path, "size,n\n1.234,1\n2.345,2\n", **how)["size"][0]) == 1.234
+
+
+@pytest.mark.parametrize(
+    "cells", ["$1,234.50\t-$2.00", "1.234,50 \u20ac\t-2,00 \u20ac", "1\u00a0234,5 %\t-2 %", "EUR 1,234.50\t(EUR 2.00)"]
+)
+def test_amounts_with_one_sign_are_numbers_for_a_model(tmp_path: Path, cells: str) -> None:
+    table = read(tmp_path, "pay\tn\n" + cells.replace("\t", "\t1\n") + "\t2\n")
+    assert table.pay.tolist() == [cell.replace("\u00a0", " ") for cell in cells.split("\t")]
+    assert table.floats("pay").tolist() == [1234.5, -2]
+
+
+def test_an_unclear_day_names_the_option_that_settles_it(tmp_path: Path) -> None:
+    text = "day,n\n01/02/2024,1\n"
+    with pytest.raises(ConfigError, match="dayfirst=True"):
+        read(tmp_path, text)["day"]
+    assert str(read(tmp_path, text, dayfirst=True).day[0])[:10] == "2024-02-01"
+    assert str(read(tmp_path, text, dayfirst=False).day[0])[:10] == "2024-01-02"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "city,sales\nUlm,10\nBonn,25\nKiel,30\nTotal,65\n",
+        "city,sales\nUlm,10\nBonn,25\nKiel,30\nSumme,65\nDurchschnitt,21.7\n",
+        "city,sales\nInsgesamt,65\nUlm,10\nBonn,25\nKiel,30\n",
+        "city,sales\nUlm,10\nBonn,25\nKiel,30\n,65\n",
+        "city,sales\n,-\n,1000\nUlm,10\nBonn,25\nKiel,30\n",
+        "city,sales\nUlm,10\nBonn,25\nKiel,30\n\nFrom the city's office\n* provisional\n",
+        "city,sales\nUlm,10\nBonn,25\nKiel,30\nSource: city office\n",
+        "city,sales\nUlm,10\nBonn,25\nKiel,30\n=======\nRemarks\nKiel is estimated\n",
+        "city,sales\nUlm,10\nBonn,25\nKiel,30\nFootnotes\n1 - Estimated.\n",
+        "city,sales\nUlm,10\n# counted again, by hand\nBonn,25\nKiel,30\n",
+        "sales,city\n10,Ulm\n#12,Jena\n25,Bonn\n30,Kiel\n",
+        "area,city,sales\nS,Ulm,10\nS,Bonn,25\nTotal,,35\nN,Kiel,30\nTotal,,30\nTotal,,65\n",
+        "city,sales\nUlm,10\nBonn,25\nSouth Total,35\nKiel,30\nSubtotal,30\nGrand Total,65\n",
+        "city,sales\nTotal South,35\nUlm,10\nBonn,25\nTotal North,30\nKiel,30\n",
+        "area,city,sales\n1,Ulm,10\n1,Bonn,25\n1,Summe,35\n2,Kiel,30\n2,Summe,30\n",
+        "city  sales\n----  -----\nUlm      10\nBonn     25\nKiel     30\n",
+    ],
+)
+def test_totals_units_and_notes_are_no_rows(tmp_path: Path, text: str) -> None:
+    with pytest.warns(UserWarning, match="no data"):
+        table = read(tmp_path, text)
+    assert (table.city.tolist(), table.sales.tolist()) == (["Ulm", "Bonn", "Kiel"], [10, 25, 30])
+
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [
+        ("city,sales\nUlm,10\nBonn,20\nKiel,30\n", 3),  # 10 + 20 = 30
+        ("city,sales\nUlm,-\nBonn,20\nKiel,\n", 3),
+        ("sex,year,n\nf,1,1\nf,2,2\nm,1,3\nm,2,3\ntotal,1,4\ntotal,2,5\n", 6),
+        ("city,sales\n\nUlm,1\n\nBonn,2\n\nKiel,\n", 3),
+        ("tweet,label\n@kim hello,1\nno,0\n@lea why,\n", 3),
+        ("film,year\nHeat,1995\nGhost,1990\nTotal Recall,1990\nUp,2009\n", 4),
+        ("colour,n\n#fff,1\n#000,2\nred,3\n", 3),
+        ("depth,n\n1,1\n#REF!,2\n3,3\n", 3),
+        ("country,2019,2020\nPeru,1,2\nChad,3,4\n", 2),
+        ("wind\n5\nNA\n7\nNA\n", 4),
+    ],
+)
+def test_keeps_rows_that_only_look_like_totals_units_or_notes(tmp_path: Path, text: str, count: int) -> None:
+    assert len(read(tmp_path, text)) == count
+
+
+@pytest.mark.parametrize("above", ["# Station 7, Berlin\n", "# Station 7\n", "Station,Berlin\nHeight,34\n"])
+def test_finds_the_names_below_a_description(tmp_path: Path, above: str) -> None:
+    table = read(tmp_path, f"{above}day,temp\n2024-01-01,12.5\n2024-01-02,13.5\n")
+    assert (table.names, table.temp.tolist()) == (["day", "temp"], [12.5, 13.5])
+
+
+@pytest.mark.parametrize("header", ["id,age,dose", "id,age,dose,"])
+@pytest.mark.parametrize("end", [",", ",,,"])
+def test_separators_at_the_end_of_rows_shift_no_column(tmp_path: Path, header: str, end: str) -> None:
+    table = read(tmp_path, f"{header}\n1,34,2{end}\n2,51,3{end}\n")
+    assert (table.names, table.age.tolist()) == (["id", "age", "dose"], [34, 51])
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("city", ["臺北市信義區", "الرياض", "Санкт-Петербург"])
+def test_reads_unicode_text_of_excel(tmp_path: Path, encoding: str, city: str) -> None:
+    table = read(tmp_path, f"city\tnote\r\n{city}\t{city}\r\n".encode(encoding))
+    assert table.city.tolist() == [city]
+
+
+def test_reads_the_visible_sheet_with_a_table(tmp_path: Path) -> None:
+    codes: list[list[str | float]] = [["code", "text"], [7, "x"]]
+    notes: list[list[str | float]] = [["Figures are provisional"]]
+    data: list[list[str | float]] = [["city", "sales"], ["Ulm", 1.234]]
+    with pytest.warns(UserWarning, match=r"sheet 'data' is read.*sheet_name=: 'notes'"):
+        table = read(tmp_path, workbook(hidden="codes", codes=codes, notes=notes, data=data))
+    assert (table.city.tolist(), table.sales.tolist()) == (["Ulm"], [1.234])
+    assert read(tmp_path, workbook(hidden="codes", codes=codes, data=data), sheet_name="codes").code.tolist() == [7]
+
+
+def test_a_workbook_keeps_the_word_na(tmp_path: Path) -> None:
+    assert read(tmp_path, workbook(data=[["country", "n"], ["NA", 1], ["DE", 2]])).country.tolist() == ["NA", "DE"]
+
+
+def test_a_formula_without_a_result_is_no_missing_value(tmp_path: Path) -> None:
+    rows: list[list[str | float]] = [["price", "sum"], [2, "=A2*3"], [4, "=A3*3"], ["Total", "=SUM(B2:B3)"]]
+    with warnings.catch_warnings(action="ignore"):  # of the row of totals
+        table = read(tmp_path, workbook(data=rows))
+        assert table.price.tolist() == [2, 4]
+        with pytest.raises(ConfigError, match=r"'=A2\*3' in column 'sum' is no number.*line 2(.|\n)*open the workbook"):
+            table.numbers("sum")
+        zeros = workbook(calculates=True, data=[["price", "sum"], [2, "=A2*3 -> 0"]])  # as XlsxWriter writes them
+        assert read(tmp_path, zeros)["sum"].tolist() == ["=A2*3"]
+    assert read(tmp_path, workbook(data=[["price", "sum"], [2, "=A2*3 -> 6"]]))["sum"].tolist() == [6]
+
+
+def test_tells_that_a_workbook_has_a_password(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="has a password"):
+        read(tmp_path, bytes.fromhex("d0cf11e0a1b11ae1") + bytes(504) + "EncryptedPackage".encode("utf-16-le"))
+
+
+def test_reads_a_workbook_of_libreoffice(tmp_path: Path) -> None:
+    space = "urn:oasis:names:tc:opendocument:xmlns"
+    names = " ".join(f'xmlns:{name}="{space}:{name}:1.0"' for name in ("office", "table", "text"))
+    cell = '<table:table-cell office:value-type="string"><text:p>{}</text:p></table:table-cell>'
+    row = f"<table:table-row>{2 * cell}</table:table-row>"
+    rows = (3 * row).format("city", "code", "Ulm", "007", "Bonn", "12E5")
+    data = io.BytesIO()
+    with zipfile.ZipFile(data, "w") as archive:
+        archive.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
+        archive.writestr("META-INF/manifest.xml", "<manifest/>")
+        archive.writestr(
+            "content.xml",
+            f"<office:document-content {names}><office:body><office:spreadsheet>"
+            f'<table:table table:name="one">{rows}</table:table>'
+            "</office:spreadsheet></office:body></office:document-content>",
+        )
+    assert read(tmp_path, data.getvalue()).code.tolist() == ["007", "12E5"]
+
+
+def test_codes_and_blobs_of_sqlite_are_no_numbers(tmp_path: Path) -> None:
+    path = tmp_path / "rooms.db"
+    with closing(sqlite3.connect(path)) as database:
+        database.execute('create table rooms (room text, "the photo" blob)')
+        database.executemany("insert into rooms values (?, ?)", [("1E3", b"\1"), ("10E2", None)])
+        database.commit()
+    table = paceline.read_table(path)
+    assert table.room.tolist() == ["1E3", "10E2"]
+    with pytest.raises(ConfigError, match=r"'the photo' of rooms.db is of type BLOB"):
+        table["the photo"]
+
+
+@pytest.mark.parametrize("text", ["71,1.82,Ada\n64,1.70,Ben\n", "Ada;71\nBen;64\n", "2024-01-01,Ada\n2024-01-02,Ben\n"])
+def test_a_header_that_looks_like_data_is_named(tmp_path: Path, text: str) -> None:
+    with pytest.warns(UserWarning, match="line 1 of table is read as the header, but looks like data"):
+        read(tmp_path, text)
+
+
+@pytest.mark.parametrize(
+    "text", ["town    heat\nBad Ems   20.5\nUlm    9\n", "# July\r\n  n heat\r\n  1 20,5\r\n  2    9\r\n"]
+)
+def test_reads_columns_that_are_aligned_by_spaces(tmp_path: Path, text: str) -> None:
+    assert read(tmp_path, text).heat.tolist() == [20.5, 9]
+
+
+def test_names_spaces_that_may_separate_columns(tmp_path: Path) -> None:
+    text = "depth heat\n1 20.5\n2 9\n"
+    with pytest.warns(UserWarning, match="one column.*sep="):
+        read(tmp_path, text)
+    assert read(tmp_path, text, sep=r"\s+").heat.tolist() == [20.5, 9]
+    with pytest.raises(ConfigError, match="line 4 of table has 1 fields"):
+        read(tmp_path, text + "  7\n", sep=r"\s+")
+
+
+def test_codes_that_are_read_as_dates_are_named(tmp_path: Path) -> None:
+    text = "goods,n\n01.11.11,1\n01.11.12,2\n"
+    with pytest.warns(UserWarning, match="read as dates.*dtype="):
+        read(tmp_path, text)["goods"]
+    assert read(tmp_path, text, dtype={"goods": str}).goods.tolist() == ["01.11.11", "01.11.12"]

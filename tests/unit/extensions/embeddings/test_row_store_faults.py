@@ -1,0 +1,197 @@
+"""A ``RowStore`` with a folder loses no step and applies none twice if its process is killed or its disk is full."""
+
+import itertools
+import os
+import resource
+import shutil
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from msgspec.structs import replace
+
+from paceline.errors import ConfigError, HostError
+from paceline.extensions.embeddings import lookup_kernels, row_table
+from paceline.extensions.embeddings.row_records import counters_of
+from paceline.extensions.embeddings.row_store import RowStore, describe_head
+from paceline.extensions.embeddings.table_spec import TableSpec
+from tests.support.embeddings.stores import ADAGRAD, POOL, SPARSE_ADAM, SPEC, batch, contents, gradient_of, saved, train
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+Work = Callable[[RowStore], None]
+
+
+@pytest.fixture(autouse=True)
+def _one_thread() -> Iterator[None]:  # OpenMP's threads do not survive a fork
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(threads)
+
+
+def files(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir() if path.name != "sketch"}
+
+
+@contextmanager
+def at_each_line(call: Callable[[], None]) -> Iterator[None]:
+    """Calls ``call`` before each line of row_table.py, which makes all stores whose order matters."""
+
+    def trace(frame: Any, event: str, argument: Any) -> Any:
+        if frame.f_code.co_filename != row_table.__file__:
+            return None
+        call()
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        yield
+    finally:
+        sys.settrace(before)
+
+
+def outcome(store: RowStore) -> Any:
+    head = store.snapshot().head
+    state = store.steps, store.applied, describe_head(head).scalars, bytes(counters_of(head))
+    return store.read(POOL[:3000])[0].numpy().tobytes(), state, contents(store)
+
+
+def survives_kills(directory: Path, spec: TableSpec, prepare: Work, work: Work) -> list[bool]:
+    """Kills ``work`` after each line that changes a file, and repeats it in a new store. Returns for each kill whether
+    the result is that of no kill."""
+    start, copy = directory / "start", directory / "copy"
+    prepare(RowStore(spec, start))
+    store, lines = RowStore(spec, shutil.copytree(start, copy)), itertools.count()
+    last, moments = [files(copy)], []
+
+    def note() -> None:
+        line = next(lines)
+        if (now := files(copy)) != last[0]:
+            last[0] = now
+            moments.append(line)
+
+    with at_each_line(note):
+        work(store)
+    expected, results = outcome(store), []
+    for moment in moments:
+        shutil.rmtree(copy)
+        shutil.copytree(start, copy)
+        if not (child := os.fork()):
+            try:
+                store, left = RowStore(spec, copy), itertools.count(moment, -1)
+                with at_each_line(lambda left=left: None if next(left) else os.kill(os.getpid(), signal.SIGKILL)):
+                    work(store)
+            finally:
+                os._exit(1)
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGKILL
+        work(store := RowStore(spec, copy))
+        results.append(outcome(store) == expected)
+        assert len([*copy.glob("records.*"), *copy.glob("index.*")]) == 2
+    return results
+
+
+def steps(numbers: list[int], optimizer: Any = SPARSE_ADAM, size: int = 700) -> Work:
+    def work(store: RowStore) -> None:
+        for number in numbers:
+            store.step(number, gradient_of(batch(number, size, 3000), seed=number), optimizer)
+
+    return work
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("spec", "prepare", "work"),
+    [
+        pytest.param(SPEC, steps([]), steps([1]), id="first step"),
+        pytest.param(SPEC, steps([1, 2, 3]), steps([4]), id="larger index"),
+        pytest.param(SPEC, steps([1], ADAGRAD), steps([2]), id="other columns"),
+        pytest.param(replace(SPEC, admit=2), steps([1, 2]), steps([3]), id="admission"),
+        pytest.param(replace(SPEC, expire_steps=1), steps([1, 2]), steps([3]), id="expiry"),
+    ],
+)
+def test_a_killed_step_is_applied_exactly_once(tmp_path: Path, spec: TableSpec, prepare: Work, work: Work) -> None:
+    results = survives_kills(tmp_path, spec, prepare, work)
+    assert len(results) >= 7
+    assert all(results)
+
+
+@pytest.mark.slow
+def test_a_killed_restore_can_be_repeated(tmp_path: Path) -> None:
+    steps([1, 2, 3, 4])(old := RowStore(SPEC, None))
+    head, records = saved(old.snapshot())
+    results = survives_kills(tmp_path, SPEC, steps([]), lambda store: store.restore(head, records))
+    assert len(results) >= 7
+    assert all(results)
+
+
+def test_the_kills_find_rows_that_change_before_their_step_counts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = row_table.RowTable.commit
+
+    def mutant(table: Any, state: Any, places: Any, counters: Any) -> None:
+        lookup_kernels.scatter(table._file.records, places[places >= 0], table.stage(len(places))[places >= 0])
+        commit(table, state, places, counters)
+
+    monkeypatch.setattr(row_table.RowTable, "commit", mutant)
+    assert not all(survives_kills(tmp_path, SPEC, steps([1]), steps([2])))
+
+
+@contextmanager
+def files_up_to(size_bytes: int) -> Iterator[None]:
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reopens", [False, True])
+def test_a_step_on_a_full_disk_changes_nothing_and_works_later(tmp_path: Path, reopens: bool) -> None:
+    spec = replace(SPEC, admit=2)
+    store, expected, failures = RowStore(spec, tmp_path), RowStore(spec, None), 0
+    for number in range(1, 5):
+        work, before = steps([number], size=1500), outcome(store)
+        snapshot, step_boundary = store.snapshot(), saved(store.snapshot())[1]
+        for size_bytes in (10_000, 50_000, 120_000):
+            try:
+                with files_up_to(size_bytes):
+                    work(store)
+                break
+            except HostError:
+                failures += 1
+            assert outcome(store)[:2] == before[:2]  # the records may have got the optimizer's columns
+        assert (snapshot.take(10**6) == step_boundary).all()
+        work(store := RowStore(spec, tmp_path) if reopens else store)
+        work(expected)
+    assert failures > 5
+    assert outcome(store) == outcome(expected)
+
+
+def test_rows_that_are_only_on_disk_are_read(tmp_path: Path) -> None:
+    store = RowStore(SPEC, tmp_path)
+    train([store], [1], size=20_000, pool=20_000)
+    expected = store.read(POOL)[0]
+    store.drop_from_memory()
+    assert torch.equal(store.read(POOL)[0], expected)
+
+
+def test_a_folder_with_other_or_damaged_rows_is_refused(tmp_path: Path) -> None:
+    steps([1])(RowStore(SPEC, tmp_path))
+    with pytest.raises(ConfigError, match="5 values of float32"):
+        RowStore(replace(SPEC, width=4), tmp_path)
+    for name in ("index.*", "records.*"):
+        next(tmp_path.glob(name)).unlink()
+        with pytest.raises(ConfigError, match="damaged"):
+            RowStore(SPEC, tmp_path)
+    with pytest.raises(HostError, match="cannot be opened"):
+        RowStore(SPEC, tmp_path / "commit" / "rows")

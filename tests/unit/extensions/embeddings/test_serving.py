@@ -1,0 +1,230 @@
+"""An export has what the table has, and a table that is opened from it answers as the trained one does."""
+
+from __future__ import annotations
+
+import copy
+import json
+import os
+import resource
+import signal
+import tracemalloc
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from safetensors import numpy as with_numpy
+from safetensors import safe_open
+from safetensors import torch as with_torch
+
+import paceline
+from paceline.errors import ConfigError, HostError
+from paceline.extensions.embeddings.export_index import search_index
+from tests.support.embeddings.click_model import IDS, Clicks, trained
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "table.safetensors"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"admit": 3, "padding_idx": -1},
+        {"expire": 2, "scale": 0.5},
+        {"dtype": torch.float64},
+        {"dtype": torch.bfloat16},
+        {"dtype": torch.float16, "admit": 2, "expire": 3},
+    ],
+    ids=str,
+)
+def test_opened_table_answers_as_the_trained_one(options: dict[str, Any], path: Path) -> None:
+    table = trained(paceline.Embedding(3, **options))
+    table.export(path)
+    state = torch.get_rng_state()
+    served = paceline.Embedding.open(path)
+    assert torch.equal(torch.get_rng_state(), state)
+    for ids in (IDS, IDS[:0], IDS[:12].view(2, 2, 3), IDS[-1]):
+        torch.testing.assert_close(served(ids), table(ids), rtol=0, atol=0)
+    assert not served(IDS).requires_grad
+    saved = table.state_dict()
+    for name, tensor in with_torch.load_file(path).items():
+        assert name == "index" or name.startswith(".padding") or torch.equal(tensor, saved[name]), name
+
+
+def test_opened_bag_pools_as_the_trained_one_unless_told_otherwise(path: Path) -> None:
+    bag = trained(paceline.EmbeddingBag(4, mode="sum", padding_idx=0, include_last_offset=True))
+    bag.export(path)
+    offsets = torch.tensor([0, 5, 5, len(IDS)])
+    assert torch.equal(paceline.EmbeddingBag.open(path)(IDS, offsets), bag(IDS, offsets))
+    bag.mode = "max"
+    assert torch.equal(paceline.EmbeddingBag.open(path, mode="max")(IDS, offsets), bag(IDS, offsets))
+    paceline.Embedding(4).export(path)
+    with pytest.raises(ConfigError, match="does not say how to pool"):
+        paceline.EmbeddingBag.open(path)
+
+
+def test_table_without_rows_is_served(path: Path) -> None:
+    table = paceline.Embedding(2)
+    table.export(path)
+    assert torch.equal(paceline.Embedding.open(path)(IDS), table(IDS))
+
+
+def test_numpy_reads_ids_counts_and_settings(path: Path) -> None:
+    table = paceline.Embedding(1, scale=0.0)
+    optimizer = torch.optim.SGD(table.parameters(), lr=1.0)
+    for ids in ([7, 7, -3], [7, 2**62]):
+        optimizer.zero_grad()
+        table(torch.tensor(ids)).sum().backward()
+        optimizer.step()
+    table.export(path)
+    found = with_numpy.load_file(path)
+    rows = zip(found["ids"], found["weight"][:, 0], found["count"], found["last_step"], strict=True)
+    assert sorted(rows) == [(-3, -1.0, 1, 1), (7, -3.0, 3, 2), (2**62, -1.0, 1, 2)]
+    assert _contents(path)["tables"][""]["spec"]["width"] == 1
+
+
+def test_opened_model_answers_as_the_trained_one(path: Path) -> None:
+    model = trained(Clicks())
+    paceline.export_model(model, path)
+    served = paceline.open_model(Clicks(), path)
+    assert torch.equal(served(IDS), model(IDS))
+    assert torch.equal(paceline.Embedding.open(path, "users")(IDS), model.users(IDS))
+    assert "unsaved" not in with_numpy.load_file(path)
+    with pytest.raises(ConfigError, match=r"(?s)has 2 tables.*'users', 'films'"):
+        paceline.Embedding.open(path)
+
+
+def test_model_that_does_not_fit_is_left_unchanged(path: Path) -> None:
+    paceline.export_model(trained(Clicks()), path)
+    other = Clicks(width=4).eval()
+    before = other(IDS)
+    with pytest.raises(
+        ConfigError, match="users is a table of width 4 in the model and a table of width 3 in the file"
+    ):
+        paceline.open_model(other, path)
+    assert torch.equal(other(IDS), before)
+
+
+def test_opened_table_is_trained_only_as_a_copy(path: Path) -> None:
+    table = trained(paceline.Embedding(3, admit=2, expire=4))
+    table.export(path)
+    served, new = paceline.Embedding.open(path), paceline.Embedding(3, admit=2, expire=4)
+    new.load_state_dict(served.state_dict())
+    for name in ("ids", "weight", "count", "last_step", "last_time", "rare", "steps"):
+        assert torch.equal(new.state_dict()[name], table.state_dict()[name]), name
+    with pytest.raises(ConfigError, match="cannot be copied"):
+        copy.deepcopy(served)
+    with pytest.raises(ConfigError, match="cannot be trained"):
+        served.requires_grad_()(IDS)
+
+
+def test_new_export_leaves_an_opened_table_alone(path: Path) -> None:
+    table = trained(paceline.Embedding(3))
+    table.export(path)
+    served = paceline.Embedding.open(path)
+    paceline.Embedding(5).export(path)
+    assert torch.equal(served(IDS), table(IDS))
+
+
+@pytest.mark.slow
+def test_rows_are_neither_collected_in_memory_nor_loaded(path: Path) -> None:
+    table, ids = paceline.Embedding(32), torch.arange(400_000) << 40  # 64 MB of records
+    optimizer = torch.optim.SGD(table.parameters(), lr=1.0)
+    table(ids).sum().backward()
+    optimizer.step()
+    tracemalloc.start()  # numpy reports its arrays
+    try:
+        table.export(path)
+        assert tracemalloc.get_traced_memory()[1] < 20e6
+    finally:
+        tracemalloc.stop()
+    served = paceline.Embedding.open(path)
+    mapping = Path("/proc/self/smaps").read_text().partition(str(path))
+    assert mapping[0].splitlines()[-1].split()[1] == "r--s"
+    assert int(mapping[2].partition("Rss:")[2].split()[0]) < 5000  # kB; the kernel may map a huge page
+    assert torch.equal(served(ids[::7]), table(ids[::7]))
+
+
+@pytest.mark.parametrize("share", [0.05, 0.5, 0.99], ids=["rows", "columns", "index"])
+def test_full_disk_leaves_only_the_older_file(share: float, path: Path) -> None:
+    table = trained(paceline.Embedding(8))
+    table.export(path)
+    before, limits = path.read_bytes(), resource.getrlimit(resource.RLIMIT_FSIZE)
+    handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (int(share * len(before)), limits[1]))
+    try:
+        with pytest.raises(HostError, match="free some space"):
+            table.export(path)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+        signal.signal(signal.SIGXFSZ, handler)
+    assert (list(path.parent.iterdir()), path.read_bytes()) == ([path], before)
+
+
+@pytest.mark.parametrize("name", ["rows.csv", "rows.parquet", "."])
+def test_other_formats_and_folders_are_refused(name: str, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="one safetensors file"):
+        paceline.Embedding(2).export(tmp_path / name)
+
+
+def test_hash_of_the_index_is_part_of_the_format() -> None:
+    ids, index = np.array([0, -1, 5, 2**62]), np.array([0, 1, 2, 0, 0, 4, 0, 3, 0], np.int32)
+    assert search_index(index, 7, ids, np.array([5, 6, 0, -1, 2**62])).tolist() == [2, -1, 0, 1, 3]
+
+
+def _contents(path: Path) -> Any:
+    with safe_open(path, "numpy") as file:
+        return json.loads(file.metadata()["paceline"])
+
+
+@pytest.mark.parametrize(
+    ("damage", "why"),
+    [
+        (lambda tensors, _: tensors["index"].fill(1), "too few free entries"),
+        (lambda tensors, _: tensors["index"].fill(2**31 - 1), "a row that does not exist"),
+        (lambda tensors, _: tensors["index"].fill(-1), "a row that does not exist"),
+        (lambda tensors, _: tensors.update(index=tensors["index"][:0]), r"'index' is int32 \[0\]"),
+        (lambda tensors, _: tensors.update(weight=tensors["weight"][1:]), "'weight' is float32"),
+        (lambda tensors, _: tensors.update(ids=tensors["ids"].view(np.float64)), "'ids' is float64"),
+        (lambda tensors, _: tensors.pop("rare"), "'rare' is missing"),
+        (lambda _, contents: contents.update(format=2), "has format 2"),
+        (lambda _, contents: contents.update(salt=-1), "cannot be decoded"),
+        (lambda _, contents: contents["tables"][""]["spec"].update(dtype="int8"), "has dtype int8"),
+        (lambda _, contents: contents["tables"][""]["spec"].update(width=2**40), "a row has"),
+    ],
+)
+def test_damaged_file_is_refused(damage: Callable[[Any, Any], object], why: str, path: Path) -> None:
+    trained(paceline.Embedding(3, admit=2)).export(path)
+    tensors, contents = with_numpy.load_file(path), _contents(path)
+    damage(tensors, contents)
+    with_numpy.save_file(tensors, path, {"paceline": json.dumps(contents)})
+    with pytest.raises(ConfigError, match=why):
+        paceline.Embedding.open(path)(IDS)
+
+
+def test_changed_bytes_raise_no_other_error(path: Path) -> None:
+    trained(paceline.Embedding(1, admit=2, padding_idx=0)).export(path)
+    whole, random = path.read_bytes(), np.random.default_rng(0)
+    for number in range(300):
+        data = bytearray(whole)
+        data[random.integers(-400, 900)] = random.choice(list(b'019-e."\xff'))  # in the index or the header
+        path.unlink()
+        path.write_bytes(data if number % 10 else data[: random.integers(len(data))])
+        with suppress(ConfigError):
+            paceline.Embedding.open(path)(IDS)
+
+
+def test_other_files_are_refused(path: Path) -> None:
+    with pytest.raises(ConfigError, match="No such file"):
+        paceline.Embedding.open(path)
+    with_numpy.save_file({"weight": np.zeros((2, 2))}, path)
+    os.mkfifo(pipe := path.with_name("pipe"))
+    for other, why in ((path, "paceline has not exported it"), (pipe, "not a file"), (path.parent, "not a file")):
+        with pytest.raises(ConfigError, match=why):
+            paceline.Embedding.open(other)

@@ -1,0 +1,126 @@
+"""A plan has the bytes that arithmetic and a real backward pass tell, and allocates no parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from paceline.extensions.layouts.layout_memory import MemoryEstimate, divide, on_machines, total_bytes
+from paceline.extensions.layouts.memory_estimator import BackwardBegins, MemoryEstimator
+from tests.support.layouts.models import Text, text_loss, texts
+
+
+def test_each_parameter_belongs_to_one_process_and_each_stage_has_gradients_for_what_it_uses() -> None:
+    sizes = {1: 10, 2: 20, 3: 30, 4: 40}
+    assert divide(sizes, [{2, 3}, {3, 4}]) == [(10, 10), (50, 50), (40, 70)]
+
+
+def test_what_workers_share_counts_once() -> None:
+    needs = [
+        MemoryEstimate("worker", activations_bytes=5, program_bytes=1),
+        MemoryEstimate("stage 1", parameters_bytes=2),
+        MemoryEstimate("shared", optimizer_bytes=7),
+    ]
+    assert total_bytes(needs, 3) == 3 * (6 + 2) + 7
+
+
+def test_on_machines_of_their_own_processes_divide_the_optimizers_state() -> None:
+    needs = [
+        MemoryEstimate("worker", parameters_bytes=30, gradients_bytes=30),
+        MemoryEstimate("stage 1", "", 0.5, 10, 10),
+    ]
+    shared = MemoryEstimate("shared", parameters_bytes=40, gradients_bytes=40, optimizer_bytes=80)
+    worker, stage = on_machines(needs, shared, 1)
+    assert (worker.parameters_bytes, worker.gradients_bytes, worker.optimizer_bytes) == (60, 60, 60)
+    assert (stage.parameters_bytes, stage.gradients_bytes, stage.optimizer_bytes) == (10, 10, 20)
+    assert [need.gradients_bytes for need in on_machines(needs, shared, 2)] == [90, 30]
+
+
+def rehearsed(
+    make: Callable[[], nn.Module], x: Tensor, loss_of: Callable[[Any, Tensor], Tensor]
+) -> list[MemoryEstimate]:
+    rehearsal = MemoryEstimator(2)
+    with suppress(BackwardBegins), rehearsal.without_values():
+        model = make()
+        rehearsal.rehearse_model(model, lambda _: None)
+        loss_of(model(x), x).backward()
+    return rehearsal.needs(list(model.parameters()))
+
+
+def kept_bytes(model: nn.Module, x: Tensor, loss_of: Callable[[Any, Tensor], Tensor]) -> int:
+    """Counts what autograd really keeps for a backward pass, without parameters."""
+    kept: dict[int, Tensor] = {}
+
+    def pack(tensor: Tensor) -> Tensor:
+        kept[tensor.untyped_storage().data_ptr()] = tensor
+        return tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
+        loss_of(model(x), x)
+    for parameter in model.parameters():
+        kept.pop(parameter.untyped_storage().data_ptr(), None)
+    return sum(tensor.untyped_storage().nbytes() for tensor in kept.values())
+
+
+def square(output: Tensor, _: Tensor) -> Tensor:
+    return output.square().mean()
+
+
+def layers() -> nn.Module:
+    return nn.Sequential(*(nn.Sequential(nn.Linear(64, 64), nn.Tanh()) for _ in range(4)))
+
+
+def test_parameters_and_gradients_are_divided_with_the_layers() -> None:
+    worker, stage = rehearsed(layers, torch.randn(32, 64), square)
+    each = 2 * (64 * 64 + 64) * 4
+    assert [worker.parameters_bytes, worker.gradients_bytes] == [each, each]
+    assert [stage.parameters_bytes, stage.gradients_bytes] == [each, each]
+    assert worker.work == pytest.approx(0.5, abs=0.01)
+    assert (worker.layers, stage.layers) == ("0.0 to 1.1 and all other layers", "2.0 to 3.1")
+
+
+def test_a_frozen_layer_has_no_gradient() -> None:
+    def frozen() -> nn.Module:
+        model = layers()
+        model[2:].requires_grad_(False)  # type: ignore[index]
+        return model
+
+    worker, stage = rehearsed(frozen, torch.randn(32, 64), square)
+    assert worker.gradients_bytes == worker.parameters_bytes == stage.parameters_bytes
+    assert stage.gradients_bytes == 0
+
+
+def test_activations_are_those_of_a_real_batch_and_a_copy_of_what_the_stage_gets() -> None:
+    x = torch.randn(256, 64)
+    planned = sum(need.activations_bytes for need in rehearsed(layers, x, square))
+    assert planned == kept_bytes(layers(), x, square) + x.nbytes
+
+
+def test_activations_of_a_transformer_include_those_of_the_loss() -> None:
+    x = texts(64)[0]
+    planned = sum(need.activations_bytes for need in rehearsed(Text, x, text_loss))
+    assert planned == pytest.approx(kept_bytes(Text(), x, text_loss), rel=0.05)
+
+
+def test_a_model_larger_than_any_machine_is_planned() -> None:
+    """Each of its matrices has 4 GB."""
+
+    def large() -> nn.Module:
+        return nn.Sequential(*(nn.Linear(32_768, 32_768) for _ in range(50)))
+
+    needs = rehearsed(large, torch.randn(1, 32_768), square)
+    assert sum(need.parameters_bytes for need in needs) == 50 * (32_768 + 1) * 32_768 * 4
+
+
+def test_modules_have_real_parameters_again_afterwards() -> None:
+    rehearsed(layers, torch.randn(32, 64), square)
+    model = nn.Linear(2, 2)
+    F.linear(torch.ones(1, 2), model.weight).sum().backward()
+    assert model.weight.grad is not None
+    assert model.weight.grad.tolist() == [[1, 1], [1, 1]]

@@ -1,0 +1,60 @@
+"""Who is told that several processes train alone."""
+
+from __future__ import annotations
+
+import pytest
+
+from paceline.run.ignored_options import warn_alone
+from paceline.run.initialization import is_rank, warn_of_copies
+
+BATCH = {"SLURM_NTASKS": "4", "SLURM_PROCID": "0", "SLURM_JOB_ID": "7"}
+
+
+@pytest.mark.parametrize(
+    ("environment", "told"),
+    [
+        ({}, ""),
+        (BATCH, ""),  # a batch script that trains in one process
+        (BATCH | {"SLURM_STEP_NUM_TASKS": "1"}, ""),
+        (BATCH | {"SLURM_STEP_NUM_TASKS": "4"}, "srun started 4 copies of this script"),
+        (BATCH | {"SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "3"}, ""),
+        ({"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "0"}, "mpirun started 2 copies of this script"),
+    ],
+)
+def test_the_first_of_several_copies_says_so(
+    environment: dict[str, str], told: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    warn_of_copies(environment)
+    said = capsys.readouterr().err
+    assert told in said
+    assert bool(said) == bool(told)
+
+
+@pytest.mark.parametrize(
+    ("environment", "is_one"),
+    [
+        ({}, False),
+        ({"WORLD_SIZE": "1", "RANK": "0"}, False),  # some notebook services set this for every script
+        ({"WORLD_SIZE": "1", "TORCHELASTIC_RUN_ID": "none"}, True),  # torchrun --nproc-per-node 1
+        ({"WORLD_SIZE": "2"}, True),
+    ],
+)
+def test_one_process_of_torchrun_has_a_run_too(environment: dict[str, str], is_one: bool) -> None:
+    assert is_rank(environment) == is_one
+
+
+@pytest.mark.parametrize(
+    ("options", "environment", "told"),
+    [
+        ({"pace": "async"}, {"PACELINE_PACE": "async", "PACELINE_JOB_KEY_FILE": "job.key"}, ""),  # same result alone
+        ({"steps": 5}, {}, "without steps\n"),
+        ({"clip": 1.0}, {"PACELINE_EPOCHS": "3"}, "without epochs and clip\n"),
+    ],
+)
+def test_a_script_alone_names_the_options_that_it_misses(
+    options: dict[str, object], environment: dict[str, str], told: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    warn_alone(options, environment)
+    said = capsys.readouterr().err
+    assert told in said
+    assert bool(said) == bool(told)

@@ -1,0 +1,68 @@
+"""A host whose C library cannot run this machine's Python or packages is refused with the reason.
+
+The host is this machine: a script named ``ssh`` runs each command here.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from numpy.random import mtrand
+
+from paceline.errors import ConfigError
+from paceline.starters.ssh.file_sync import Copies, Project
+from paceline.starters.ssh.file_sync_manifest import Environment
+from paceline.starters.ssh.file_sync_progress import CopyProgress
+from paceline.starters.ssh.ssh_paths import _check_imports
+
+
+@pytest.fixture
+def on_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str, bytes], object]:
+    """Returns a function that adds a file to the host's PYTHONPATH."""
+    (host := tmp_path / "host").mkdir()
+    (host / "python3").symlink_to(sys.executable)
+    (host / "ssh").write_text(f'#!/bin/sh\nfor last; do :; done\nPYTHONPATH={host} exec sh -c "$last"\n')
+    (host / "ssh").chmod(0o755)
+    (tmp_path / "train.py").write_text("import compiled\n")
+    monkeypatch.setenv("PATH", f"{host}:{os.environ['PATH']}")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(host)
+    return lambda name, content: (host / name).write_bytes(content)
+
+
+@pytest.mark.parametrize(
+    ("libc", "said"),
+    [
+        (("", ""), "node7 has another C library than glibc"),
+        (("musl", "1.2.5"), "node7 has another C library than glibc"),
+        (("glibc", "2.17"), "node7 has glibc 2.17, and this machine's Python needs 2.28"),
+    ],
+)
+def test_nothing_is_copied_to_a_host_that_cannot_run_this_python(
+    libc: tuple[str, str], said: str, on_host: Callable[[str, bytes], object]
+) -> None:
+    on_host("sitecustomize.py", f"import platform\nplatform.libc_ver = lambda: {libc}".encode())
+    environment = Environment([], "python", [], "", libc="2.28")
+    copies = Copies(Project(["train.py"], []), environment, CopyProgress(lambda text: None))
+    with pytest.raises(ConfigError, match=said):
+        copies.copy("node7")
+    assert not list(Path("cache").rglob("train.py"))
+
+
+@pytest.mark.long
+def test_package_that_needs_a_newer_glibc_is_named(on_host: Callable[[str, bytes], object]) -> None:
+    library = Path(mtrand.__file__).read_bytes()
+    if b"GLIBC_2.2.5\0" not in library:
+        pytest.skip("needs x86-64 with glibc")
+    on_host("compiled.py", b"")
+    _check_imports("node7", [sys.executable], ["train.py"])
+    on_host("compiled.so", library.replace(b"GLIBC_2.2.5\0", b"GLIBC_9.9.9\0"))  # takes precedence over compiled.py
+    with pytest.raises(ConfigError, match="node7 cannot import the packages") as caught:
+        _check_imports("node7", [sys.executable], ["train.py"])
+    assert "GLIBC_9.9.9' not found" in caught.value.why
+    assert "compiled.so" in caught.value.why

@@ -1,0 +1,54 @@
+"""What some Pythons lack is called in the C library, with the same effect."""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+from pathlib import Path
+
+import pytest
+
+from paceline.system import system_calls
+
+
+@pytest.fixture(params=["Python's own", "the C library's"], autouse=True)
+def functions(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "the C library's":
+        for module, name in ((os, "memfd_create"), (os, "pidfd_open"), (signal, "pidfd_send_signal")):
+            monkeypatch.delattr(module, name, raising=False)  # conda's Python has none of them
+
+
+def test_a_sealed_file_in_memory_keeps_its_size() -> None:
+    memfd = system_calls.memfd_create("paceline-test")
+    try:
+        assert Path(f"/proc/self/fd/{memfd}").readlink().name.startswith("memfd:paceline-test")
+        assert not os.get_inheritable(memfd)
+        os.ftruncate(memfd, 100)
+        system_calls.seal_size(memfd)
+        for size_bytes in (99, 101):
+            with pytest.raises(PermissionError):
+                os.ftruncate(memfd, size_bytes)
+        assert os.pwrite(memfd, b"written", 93) == 7
+    finally:
+        os.close(memfd)
+
+
+def test_a_process_is_killed_and_its_end_noticed_by_its_descriptor() -> None:
+    pid = os.fork()
+    if pid == 0:
+        signal.pause()
+        os._exit(0)
+    pidfd = system_calls.pidfd_open(pid)
+    try:
+        assert not os.get_inheritable(pidfd)
+        assert select.select([pidfd], [], [], 0)[0] == []
+        system_calls.pidfd_kill(pidfd)
+        assert select.select([pidfd], [], [])[0] == [pidfd]
+        assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == -signal.SIGKILL
+        with pytest.raises(ProcessLookupError):
+            system_calls.pidfd_kill(pidfd)
+        with pytest.raises(ProcessLookupError):
+            system_calls.pidfd_open(pid)
+    finally:
+        os.close(pidfd)
