@@ -6,22 +6,18 @@ makes ``optimizer.step()`` exchange gradients with other workers, and divides th
 
 from __future__ import annotations
 
-import atexit
-import contextlib
 import sys
 import time
-import weakref
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 from zlib import crc32
 
 import torch
 from torch import nn, optim
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from paceline.config_values import parse_layout
 from paceline.core.advice.deterministic_patches import give_same_results
 from paceline.core.advice.model_checks import OrderCheck, check_states
 from paceline.core.advice.partial_sums import PartialSumCheck
@@ -32,9 +28,7 @@ from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.loader import WrappedLoader
 from paceline.core.data.seeds import OwnSeeds
 from paceline.core.exchange.average_buffers import AlikeBuffers, ModelBuffers
-from paceline.core.memory.channel import Closed
 from paceline.core.memory.reduce_buffer import Numbers
-from paceline.core.memory.run_state import AWAITS_ITS_STAGES, Aborted
 from paceline.core.params.flat_layout import is_remote, is_window
 from paceline.core.params.optimizers import stepping
 from paceline.core.process.context import Context
@@ -44,14 +38,12 @@ from paceline.core.steps.model_hooks import watch
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.scalar_allreduce import ReduceRequest, add_up
 from paceline.core.worker.worker import Worker
-from paceline.errors import ConfigError, UsageError, warning
+from paceline.errors import ConfigError, UsageError
 from paceline.extensions.columns.run_columns import build_columns, check_is_function
-from paceline.extensions.federated.privacy import protect
-from paceline.extensions.first_step.comparisons import comparisons
 from paceline.extensions.layouts.hosts.stage_runner import Stages
 from paceline.paces import Pace, Sync
 from paceline.run import scheduler_patch, weight_files
-from paceline.run.embedding_setup import compare_own_tables, has_tables, tables_of
+from paceline.run.extension_registry import ExtensionRegistry
 from paceline.run.gather import ObjectCollectives
 from paceline.run.replay_output import OutputAfterEnd, RepeatedOutput
 from paceline.run.store import Store
@@ -60,11 +52,6 @@ from paceline.run.wrapping import WrappedOptimizer
 
 if TYPE_CHECKING:
     from paceline.extensions.columns.columns_module import Columns
-    from paceline.extensions.columns.party_clients import WorkerParties
-    from paceline.extensions.embeddings.servers.worker_tables import WorkerTables
-    from paceline.extensions.layouts.pipelined_model import PipelinedModel
-
-T = TypeVar("T")
 
 
 class Run:
@@ -88,25 +75,16 @@ class Run:
         self._buffers: list[AlikeBuffers] = []
         self._has_wrapped = False
         self._directory: Path | None = None
-        self._comparisons = comparisons(self.worker, self._models, self._tell)
+        if self.worker is not None:
+            self._registry = ExtensionRegistry(self.worker, context, stages, self._models, self._tell)
         # Each worker gets a seed of its own, except with ``--batches-per-step``, which seeds the RNG per batch.
         self._seeds = OwnSeeds(0 if self.worker and self.worker.job.batches_per_step else self._rank)
-        self._stages = stages
         if self.worker is not None and self.worker.runtime.variable_calls.restart:
             RepeatedOutput(self._is_silenced, self._tell)
         self._output_after_end = OutputAfterEnd(self._tell)
         if self.worker is not None:
             self.worker.on_step_after_end = self._output_after_end.on_step
         self._partial_sums = PartialSumCheck(self, self._tell)
-        self._parties: WorkerParties | None = None
-        self._tables: WorkerTables | None = None  # None until an optimizer with an Embedding is wrapped
-        self._loaders = weakref.WeakSet[Any]()  # the batch iterators behind the wrapped loaders
-        if context is not None and context.job.parties:
-            from paceline.extensions.columns.party_clients import WorkerParties
-
-            assert runtime is not None
-            assert self.worker is not None
-            self._parties = WorkerParties(context, runtime, self.worker, self._tell)
 
     @property
     def rank(self) -> int:
@@ -187,17 +165,16 @@ class Run:
             )
         if self.worker is None:
             return objects[0] if len(objects) == 1 else objects
-        protect(objects, self.worker.runtime.num_workers)
         self._take_models([item for item in objects if isinstance(item, nn.Module)])
         self.worker.register_models(self._models)
-        if self._stages is not None:
-            self._stages.wrap(objects, self.worker.runtime, self._tell)
+        for extension in self.worker.extensions:
+            extension.before_wrap(objects)
         for item in objects:
             if isinstance(item, optim.Optimizer):
-                self._when_known(item, self._wrap_optimizer)
+                self._wrap_or_defer(item, partial(self._wrap_optimizer, item))
         for item in objects:
             if isinstance(item, nn.Module):
-                self._when_known(item, self._wrap_model)
+                self._wrap_or_defer(item, partial(self._wrap_model, item))
         self._seeds.draw()  # workers have built equal models; now each needs its own dropout masks
         if not self._has_wrapped:
             self._has_wrapped = True
@@ -221,8 +198,9 @@ class Run:
         calls ``build`` and has the table. Call this on every worker, before ``wrap``. Raises ConfigError, UsageError.
         """
         check_is_function(name, build)
-        if self._parties is not None and self._parties.has(name):
-            return cast("Columns", self._parties.columns(name))
+        parties = None if self.worker is None else self._registry.parties
+        if parties is not None and parties.has(name):
+            return cast("Columns", parties.columns(name))
         columns = build_columns(name, build)
         if self.worker is not None:
             columns.tell = self._tell
@@ -327,44 +305,33 @@ class Run:
         if job.leave is not None:
             self.worker.runtime.set_output_file(weight_files.FinalWeightsFile(Path(job.leave), self._models))
 
-    def _when_known(self, item: T, wrap: Callable[[T], None]) -> None:
-        """Calls ``wrap(item)`` now, unless parameters of ``item`` may move to pipeline stages on other hosts. In that
-        case, the call is deferred to the first batch, when the layers have been assigned."""
-        if self._stages is not None and self._stages.concern(item):
-            self._stages.later(partial(wrap, item))
-        else:
-            wrap(item)
+    def _wrap_or_defer(self, item: nn.Module | optim.Optimizer, wrap: Callable[[], None]) -> None:
+        assert self.worker is not None
+        if not any(extension.defer_wrap(item, wrap) for extension in self.worker.extensions):
+            wrap()
 
     def _wrap_optimizer(self, optimizer: optim.Optimizer) -> None:
         assert self.worker is not None
         if id(optimizer) in self._wrapped:
             return
         self._wrapped.add(id(optimizer))
-        begins = []
+        callbacks = []
         for index, inner in enumerate(stepping(optimizer), len(self.worker.dist_optimizers)):
-            if has_tables(inner):
-                self._tables = self._tables or tables_of(self.worker)
-                begins.append(self._tables.wrap(inner, index, self._models))
-            elif self._parties is not None:
-                begins.append(self._parties.wrap(inner, index, self._models))
+            self._registry.add_for_optimizer(inner)
+            callbacks += [
+                extension.prepare_optimizer(inner, index, self._models) for extension in self.worker.extensions
+            ]
         wrapped = WrappedOptimizer(optimizer, self.worker, self._models, self._stepped)
         self._copied |= {id(parameter): parameter for parameter in wrapped.dist_optimizer.parameters}
-        for begin in begins:
-            begin()
-        self._read_rows_early()
-
-    def _read_rows_early(self) -> None:
-        """Makes all wrapped loaders pass their batches to the embedding tables, so that these can prefetch rows. Is
-        called after wrapping a loader or an optimizer, since the script may wrap them in either order."""
-        if self._tables is not None:
-            for loader in self._loaders:
-                loader.seen, loader.coming = self._tables.see, self._tables.read_ahead
+        for callback in filter(None, callbacks):
+            callback()
 
     def _stepped(self, optimizer: optim.Optimizer) -> None:
         for buffers in self._buffers:
             buffers.look()
-        if self._stages is not None:
-            self._stages.step_stages(optimizer)
+        assert self.worker is not None
+        for extension in self.worker.extensions:
+            extension.after_applied_step(optimizer)
 
     def _wrap_model(self, model: nn.Module) -> None:
         """Broadcasts worker 0's frozen parameters and buffers to all workers, and sets up buffer averaging, checks and
@@ -377,7 +344,6 @@ class Run:
         if fresh:
             self.worker.collectives.broadcast(list(fresh.values()))
             self._copied |= {key: tensor for key, (_, tensor) in fresh.items()}
-        compare_own_tables(model, self.worker)
         named = [(name, buffer) for name, buffer in model.named_buffers() if id(buffer) in fresh]
         self.worker.runtime.keeper.add_buffers(ModelBuffers(model, named))
         if named and (self.worker.job.places > 1 or self.worker.job.batches_per_step):
@@ -390,39 +356,9 @@ class Run:
         has_all_in_turn = job.assign == "block" or job.data == "own" or job.split_batches
         if worker.runtime.num_workers > 1 and not has_all_in_turn:
             check_states(model, lambda: worker.loops.batches, self._tell)
-        if self._context is not None and self._stages is None:
-            self._spread(model, self._context)
-
-    def _spread(self, model: nn.Module, context: Context) -> None:
-        stages, parts = parse_layout(context.job.layout)
-        if stages > 1:
-            from paceline.extensions.layouts.device_stages import DeviceStages, devices_for
-            from paceline.extensions.layouts.pipelined_model import spread
-
-            waiting = partial(context.run_state.waiting, AWAITS_ITS_STAGES)
-            if devices := devices_for(model, stages):
-                layout: PipelinedModel = DeviceStages(model, devices, parts, self._tell, self._moved, waiting)
-            else:
-                layout = spread(model, stages, parts, self._tell, waiting)
-            atexit.register(self._report_layout, layout)
-
-    def _moved(self) -> None:
-        """Called when parameters have been moved to other GPUs."""
-        assert self.worker is not None
-        for dist_optimizer in self.worker.dist_optimizers:
-            dist_optimizer.replica.moved()
-
-    def _report_layout(self, layout: PipelinedModel) -> None:
-        """Shows the peak memory of worker 0 and its pipeline stages. Warns if the script never used the stages."""
-        with contextlib.suppress(Aborted, Closed):
-            if self.step and not layout.was_tried:
-                what = "the layout was not used: one process has computed everything"
-                why = "only training batches that the script gives to model(...) are spread"
-                self._tell(warning(what, why=why, fix="call model.train(), then model(x), not model.forward(x)"))
-            sizes = [f"{size / 1e6:,.0f} MB" for size in layout.peaks()]
-            if sizes:
-                stages = "".join(f", {name} {size}" for name, size in zip(layout.names[1:], sizes[1:], strict=True))
-                self._tell(f"memory: worker 0 at most {sizes[0]}{stages}")
+        self._registry.add_for_model(model)
+        for extension in worker.extensions:
+            extension.after_wrap_model(model)
 
     def _tell(self, text: str, kind: str = "alarm") -> None:
         """Shows a message to the user if this is worker 0. ``kind``: the message's category, as in
@@ -440,7 +376,7 @@ class Run:
         is_divided = self.worker.runtime.num_workers > 1 and self.worker.job.data != "own"
         if self._rank == 0 and is_divided and self._is_training() and not self._left_out.asked_number:
             self._partial_sums.before_epoch(sharder)
-        given = (compare(sharder) for compare in self._comparisons)
+        given = (extension.before_epoch(sharder) for extension in self.worker.extensions)
         return next((batches for batches in given if batches is not None), None)
 
     def _wrap_loader(self, item: Any, count: Callable[[Any], int] | None) -> Any:
@@ -450,13 +386,10 @@ class Run:
         self._left_out.wraps_loader(self.worker.dist_optimizers)
         loader = self.worker.share_loader(item, count)
         getattr(loader, "_paceline", loader).before_pass = self._before_pass
-        if self._parties is not None:
-            loader._paceline.seen = self._parties.see
-        elif self._rank == 0 and self.worker.runtime.num_workers > 1 and isinstance(item, range):
+        if self._rank == 0 and self.worker.runtime.num_workers > 1 and isinstance(item, range):
             loader._paceline.seen = self._order_check
         if hasattr(loader, "_paceline"):
-            self._loaders.add(loader._paceline)
-            self._read_rows_early()
+            self._registry.register_loader(loader._paceline)
         return loader
 
 

@@ -100,7 +100,8 @@ class WrappedOptimizer:
 
     def _share_state(self) -> None:
         """Sends the state that the script has loaded into its optimizer, or has cleared, to all workers."""
-        self._worker.follower.loaded_state(self._index)
+        for extension in self._worker.extensions:
+            extension.loaded_state(self._index)
         self._worker.runtime.loaded_state(self._index)
         self._watch_state()
 

@@ -15,6 +15,7 @@ from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.state_transfer import StateTransfer
 from paceline.core.epochs.worker_components import WorkerComponents
+from paceline.core.exchange.synchronizer import Synchronizer
 from paceline.core.steps import determinism_errors
 from paceline.core.steps.termination import Leave
 from paceline.errors import warning
@@ -130,11 +131,7 @@ class Membership:
                     break
             for dist_optimizer in self._dist_optimizers:  # wait until the dead worker's last step is complete
                 # Stop waiting when another worker dies: only this worker may be left to clean up after it.
-                run_state.wait(
-                    lambda one=dist_optimizer.synchronizer, heard=alarms: (
-                        run_state.alarms != heard or one.no_dead_in_round()
-                    )
-                )  # type: ignore[misc]
+                run_state.wait(partial(self._is_step_recovered, dist_optimizer.synchronizer, alarms))
         is_applied = self._has_last_changes()
         keeps_changes = catching_up.has_newest_parameters and catching_up.last is not None and not is_applied
         catching_up.joined = self._collectives.takes_part = True
@@ -175,6 +172,9 @@ class Membership:
         self._progress.start_clock()
         self._ending.follow()
         return True
+
+    def _is_step_recovered(self, synchronizer: Synchronizer, num_wakeups: int) -> object:
+        return self._run_state.alarms != num_wakeups or synchronizer.no_dead_in_round()
 
     def _has_last_changes(self) -> bool:
         """True if the run's parameters may include the script's changes after the last finished epoch."""

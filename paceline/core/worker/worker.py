@@ -22,7 +22,8 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory.reduce_buffer import Numbers
 from paceline.core.steps import clipping
 from paceline.core.steps.sample_weights import ZeroGradTracker
-from paceline.core.worker.runtime import StepHooks, WorkerRuntime
+from paceline.core.worker.extension import Extension
+from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.core.worker.step_claims import StepClaims
 from paceline.errors import ConfigError, warning
@@ -43,7 +44,7 @@ class Worker:
             runtime.loop_calls, runtime.decided, self.dist_optimizers, self._turns, self._before_batch
         )
         self.zeroing = ZeroGradTracker(self.dist_optimizers, runtime.on_zero_grad, self._before_zeroing)
-        self.follower = StepHooks()
+        self.extensions: list[Extension] = []
         is_one_of_many = self.job.workers > 1
         self._late_reads = LateReads(runtime.show_notice, is_on=self.rank == 0 and is_one_of_many)
         self._first_gradients = FirstGradients(runtime.report_gradient_fingerprint, is_on=is_one_of_many)
@@ -75,7 +76,8 @@ class Worker:
     ) -> DistOptimizerBase:
         """Shares an optimizer's parameters and state with all workers. Raises ConfigError, HostError."""
         if replaces is not None:
-            self.follower.sharing_again(replaces, optimizer)
+            for extension in self.extensions:
+                extension.sharing_again(replaces, optimizer)
         else:
             self.setup.add_optimizer(optimizer)
         dist_optimizer = self.collectives.register_optimizer(optimizer, names, with_rows, replaces=replaces)
@@ -158,11 +160,13 @@ class Worker:
             self._take_gradients(index)
         if self._turns is not None and not self._turns.finish_batch(void=void):
             return False
-        self.follower.send_gradients(index, void=void)
+        for extension in self.extensions:
+            extension.send_gradients(index, void=void)
         is_applied = self.runtime.step_optimizer(index, void=void)
         if self._turns is not None:
             self._turns.after_step()
-        self.follower.follow_step(index, self.runtime.gradient_weights)
+        for extension in self.extensions:
+            extension.follow_step(index, self.runtime.gradient_weights)
         if not void:
             self._late_reads.watch_gradients(self.dist_optimizers[index].parameters)
         return is_applied
@@ -173,7 +177,8 @@ class Worker:
         if index == 0 and not (self._turns and self._turns.is_spare):
             self._first_gradients.look(parameters)
         if self.job.clip is not None:  # at ``--pace sync``, this clips by the norm of the averaged gradient
-            nn.utils.clip_grad_norm_([*parameters, *self.follower.parameters(index)], self.job.clip)
+            remote = (parameter for extension in self.extensions for parameter in extension.parameters(index))
+            nn.utils.clip_grad_norm_([*parameters, *remote], self.job.clip)
 
     def norm(self, dist_optimizer: Any, chosen: bytes, order: float) -> float:
         """Returns the norm of the averaged gradient. ``chosen`` has a byte per parameter: 1 to include it."""
@@ -183,9 +188,11 @@ class Worker:
         if self._turns is not None:
             return self._turns.norm(chosen, order)
         index = self.dist_optimizers.index(dist_optimizer)
-        self.follower.measuring(index)
+        for extension in self.extensions:
+            extension.measuring(index)
         norm = self.runtime.norm(index, chosen, order)
-        self.follower.measured(index)
+        for extension in self.extensions:
+            extension.measured(index)
         return norm
 
     def clipped(self, dist_optimizer: Any, factor: Tensor) -> None:

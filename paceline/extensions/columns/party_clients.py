@@ -11,14 +11,14 @@ from msgspec import msgpack
 from torch import Tensor, nn, optim
 from torch.utils import _pytree as pytree
 
+from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.memory.run_state import AWAITS_A_PARTY
 from paceline.core.params import optimizers
 from paceline.core.process import table_scalings
 from paceline.core.process.context import Context
 from paceline.core.steps import clipping
+from paceline.core.worker.extension import Extension
 from paceline.core.worker.local_runtime import LocalRuntime
-from paceline.core.worker.runtime import StepHooks
-from paceline.core.worker.worker import Worker
 from paceline.errors import UsageError, warning
 from paceline.extensions.columns import party_messages
 from paceline.extensions.columns.party_channels import way_of
@@ -29,14 +29,13 @@ from paceline.extensions.columns.remote_columns import RemoteColumns
 T = TypeVar("T")
 
 
-class WorkerParties(StepHooks):
-    def __init__(self, context: Context, runtime: LocalRuntime, worker: Worker, tell: Callable[[str], None]) -> None:
+class WorkerParties(Extension):
+    def __init__(self, context: Context, runtime: LocalRuntime, tell: Callable[[str], None]) -> None:
         self._context, self._runtime, self._tell = context, runtime, tell
         self._endpoints = {endpoint.name: endpoint for endpoint in endpoints_in(context.roles)}
         self._columns: dict[str, RemoteColumns] = {}
         self._trained: list[_Trained] = []
         self._is_wrapped = False  # True once the script has passed an optimizer to ``run.wrap``
-        worker.follower = self
         runtime.closing.callback(self.close)
 
     def has(self, name: str) -> bool:
@@ -63,7 +62,9 @@ class WorkerParties(StepHooks):
             table_scalings.made[name] = party.wait().scalings
         return self._columns[name]
 
-    def wrap(self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]) -> Callable[[], None]:
+    def prepare_optimizer(
+        self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]
+    ) -> Callable[[], None]:
         """Makes each table's process create an optimizer like ``optimizer`` for its own parameters. Raises ConfigError.
 
         Returns a function that starts reporting this optimizer's steps to these processes. Call the function once the
@@ -91,6 +92,9 @@ class WorkerParties(StepHooks):
                 trained.begin_table_step()
 
         return begin
+
+    def after_wrap_loader(self, loader: BatchSharder) -> None:
+        loader.seen = self.see
 
     def see(self, batch: T) -> T:
         values = pytree.tree_leaves(batch)

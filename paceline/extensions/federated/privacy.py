@@ -9,25 +9,31 @@ from typing import Any
 import torch
 from torch import optim
 
+from paceline.core.worker.extension import Extension
+from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError
 
 
-def protect(objects: Sequence[Any], workers: int) -> None:
+class OpacusSeeds(Extension):
     """Gives Opacus's optimizers and samplers secret random seeds. With seeds derived from ``--seed``, an attacker could
-    recompute the privacy noise and subtract it.
+    recompute the privacy noise and subtract it."""
 
-    ``objects``: the arguments of ``run.wrap``. Raises ConfigError if Opacus is used with several workers.
-    """
-    for item in objects:
-        if not type(item).__module__.startswith("opacus."):
-            continue
-        if workers > 1:
-            raise ConfigError(
-                f"the script uses Opacus, and the run has {workers} workers",
-                why="each worker would clip and add noise alone, so Opacus would report a wrong epsilon",
-                options={"workers": 1},
-            )
-        source: Any = item if isinstance(item, optim.Optimizer) else getattr(item, "batch_sampler", None)
-        if getattr(source, "generator", True) is None:
-            device = item.param_groups[0]["params"][0].device if source is item else "cpu"
-            source.generator = torch.Generator(device).manual_seed(secrets.randbits(63))
+    def __init__(self, worker: Worker) -> None:
+        self._runtime = worker.runtime
+
+    def before_wrap(self, objects: Sequence[Any]) -> None:
+        """Raises ConfigError if Opacus is used with several workers."""
+        workers = self._runtime.num_workers
+        for item in objects:
+            if not type(item).__module__.startswith("opacus."):
+                continue
+            if workers > 1:
+                raise ConfigError(
+                    f"the script uses Opacus, and the run has {workers} workers",
+                    why="each worker would clip and add noise alone, so Opacus would report a wrong epsilon",
+                    options={"workers": 1},
+                )
+            source: Any = item if isinstance(item, optim.Optimizer) else getattr(item, "batch_sampler", None)
+            if getattr(source, "generator", True) is None:
+                device = item.param_groups[0]["params"][0].device if source is item else "cpu"
+                source.generator = torch.Generator(device).manual_seed(secrets.randbits(63))

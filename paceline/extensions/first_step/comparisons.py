@@ -11,6 +11,7 @@ from torch import nn
 from paceline.core.advice.not_compared import is_comparison_due
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.epochs.stored_variables import RESUMED
+from paceline.core.worker.extension import Extension
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
 from paceline.extensions.first_step.first_step import FirstStep, tell_not_compared
@@ -21,12 +22,22 @@ from paceline.paces import Sync
 BatchComparison: TypeAlias = "Callable[[BatchSharder], Iterator[Any] | None]"
 
 
-def comparisons(worker: object, models: Sequence[nn.Module], tell: Callable[[str, str], None]) -> list[BatchComparison]:
+class GradientChecks(Extension):
+    def __init__(self, worker: Worker, models: Sequence[nn.Module], notify_user: Callable[[str, str], None]) -> None:
+        self._checks = _select_checks(worker, models, notify_user)
+
+    def before_epoch(self, loader: BatchSharder) -> Iterator[Any] | None:
+        """May fork a copy of the worker. Returns the batches to train on in that copy, and None in the worker."""
+        results = (check(loader) for check in self._checks)
+        return next((batches for batches in results if batches is not None), None)
+
+
+def _select_checks(
+    worker: Worker, models: Sequence[nn.Module], tell: Callable[[str, str], None]
+) -> list[BatchComparison]:
     """Returns the gradient checks for this worker. Where gradients are averaged but cannot be compared, makes worker 0
     say why at its first step.
     """
-    if not isinstance(worker, Worker):
-        return []
     job, runtime = worker.job, worker.runtime
     is_alone = runtime.num_workers == 1
     if not is_comparison_due(job, runtime.num_workers):

@@ -16,12 +16,13 @@ from torch import Tensor, nn, optim
 
 from paceline.config import Job
 from paceline.core.checkpoint.embedding_manifest import SavedRows
+from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.memory.run_state import Aborted
 from paceline.core.params import optimizers
 from paceline.core.params.flat_layout import DTYPES, names_of
 from paceline.core.process.entrypoint import ROWS_SAVED
 from paceline.core.steps import clipping
-from paceline.core.worker.runtime import StepHooks
+from paceline.core.worker.extension import Extension
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, HostError
 from paceline.extensions.embeddings.active_rows import ActiveRows, save_rows_with, trainable_windows
@@ -67,7 +68,7 @@ class _OptimizerTables(clipping.SentForNorm):
         return [table.window.weight for table in self.tables]
 
 
-class WorkerTables(StepHooks):
+class WorkerTables(Extension):
     """Connects a worker's embeddings to the row servers. ``address``: this host's IP address; empty if the run has only
     one host. Raises ConfigError if the run's options do not work with embeddings.
     """
@@ -79,15 +80,22 @@ class WorkerTables(StepHooks):
         self._tables = list[_WrappedTable]()
         self._ids, self._deaths = BatchIds(), 0
         self._reader: RowReader | None = None
-        worker.follower, worker.runtime.keeper.rows = self, self._keep_snapshots
+        worker.runtime.keeper.rows = self._keep_snapshots
         server_start.name_host(self._runtime.rows, worker.rank)
 
     # --- run.wrap ---
 
-    def wrap(self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]) -> Callable[[], None]:
+    def after_wrap_loader(self, loader: BatchSharder) -> None:
+        loader.seen, loader.coming = self.see, self.read_ahead
+
+    def prepare_optimizer(
+        self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]
+    ) -> Callable[[], None] | None:
         """Prepares the optimizer's embeddings; must be called before wrapping clears the optimizer's state. Returns a
         function to call after wrapping, which moves the rows to the servers. Raises ConfigError.
         """
+        if not trainable_windows(optimizer):
+            return None
         check_optimizer(type(optimizer))
         for window in trainable_windows(optimizer):
             if any(window is table.window for table in self._tables):

@@ -26,6 +26,7 @@ from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.memory import disk_tensors
 from paceline.core.params.optimizers import stepping
 from paceline.core.steps import clipping
+from paceline.core.worker.extension import Extension
 from paceline.errors import ConfigError, HostError
 from paceline.network.advertised_address import own_address
 from paceline.network.job_key import JobKey
@@ -93,7 +94,7 @@ class _Wrapped:
         return self._model
 
 
-class Stages(_Wrapped):
+class Stages(_Wrapped, Extension):
     """Used in a worker: connects to the worker's pipeline stages, and spreads the script's largest model over them."""
 
     def __init__(self, place: StagePlace) -> None:
@@ -108,15 +109,22 @@ class Stages(_Wrapped):
         self._later: list[Callable[[], None]] = []
         self._remote: RemoteStages | None = None
 
-    def wrap(self, objects: Sequence[Any], worker: Averages, tell: Callable[[str], None]) -> None:
-        """Spreads the largest model in ``objects`` over the stages at its first batch. ``tell``: prints a message."""
+    def attach(self, worker: Averages, notify_user: Callable[[str], None]) -> None:
+        self._worker, self._notify_user = worker, notify_user
+
+    def before_wrap(self, objects: Sequence[Any]) -> None:
+        """Spreads the largest model in ``objects`` over the stages at its first batch."""
         from paceline.extensions.layouts.pipelined_model import spread
 
-        self._worker = worker
         if (model := self._note(objects)) is not None:
-            spread(model, self._place.stages, self._place.parts, tell, hosts=self)
+            spread(model, self._place.stages, self._place.parts, self._notify_user, hosts=self)
 
-    def concern(self, item: Any) -> bool:
+    def defer_wrap(self, item: nn.Module | optim.Optimizer, wrap: Callable[[], None]) -> bool:
+        if is_deferred := self._may_move(item):
+            self._later.append(wrap)  # until the stages have received their layers
+        return is_deferred
+
+    def _may_move(self, item: Any) -> bool:
         """True if ``item``, a model or optimizer, has parameters that may still move to a pipeline stage. They move
         when the script runs its first batch."""
         if self._model is None or self._remote is not None:
@@ -126,11 +134,7 @@ class Stages(_Wrapped):
             return any(id(parameter) in given for parameter in self._model.parameters())
         return item is self._model
 
-    def later(self, action: Callable[[], None]) -> None:
-        """Calls ``action`` as soon as the stages have received their layers."""
-        self._later.append(action)
-
-    def step_stages(self, optimizer: optim.Optimizer) -> None:
+    def after_applied_step(self, optimizer: optim.Optimizer) -> None:
         """Does an optimizer step in the stages, after ``optimizer`` has changed the worker's own parameters."""
         if self._remote is not None:
             index = next(n for n, stepper in enumerate(self._steppers) if stepper is optimizer)

@@ -1,0 +1,40 @@
+"""The interface through which optional products take part in ``run.wrap``, in epochs and in steps. It is private."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from torch import nn, optim
+
+from paceline.core.data.batch_sharder import BatchSharder
+from paceline.core.worker.runtime import StepHooks
+
+
+class Extension(StepHooks):
+    """All hooks do nothing by default. They may make collective calls: every worker has the same extensions, and calls
+    them in the same order (``run/extension_registry.py``)."""
+
+    def before_wrap(self, objects: Sequence[Any]) -> None:
+        """Receives the arguments of each ``run.wrap``."""
+
+    def defer_wrap(self, item: nn.Module | optim.Optimizer, wrap: Callable[[], None]) -> bool:
+        """Returns True if the extension will call ``wrap`` later."""
+        return False
+
+    def prepare_optimizer(
+        self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]
+    ) -> Callable[[], None] | None:
+        """Runs before wrapping clears the optimizer's state. May return a function to call after the wrapping."""
+        return None
+
+    def after_wrap_model(self, model: nn.Module) -> None: ...
+
+    def after_wrap_loader(self, loader: BatchSharder) -> None: ...
+
+    def before_epoch(self, loader: BatchSharder) -> Iterator[Any] | None:
+        """Also runs before an evaluation. Batches that it returns replace those of the loader."""
+        return None
+
+    def after_applied_step(self, optimizer: optim.Optimizer) -> None:
+        """Runs after each step that has used this worker's gradient."""

@@ -1,0 +1,47 @@
+"""Checks that an ``Embedding`` that no wrapped optimizer trains is the same on all workers.
+
+Unlike other frozen parameters, such a table is not broadcast. Its seed, size and step count are compared with worker
+0's.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import NoReturn
+
+import torch
+from torch import nn
+
+from paceline.core.params.flat_layout import WINDOW, is_window
+from paceline.core.worker.extension import Extension
+from paceline.core.worker.worker import Worker
+from paceline.errors import ConfigError
+from paceline.extensions.embeddings.active_rows import ActiveRows
+from paceline.extensions.embeddings.local_rows import LocalRows
+
+
+class LocalTableCheck(Extension):
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+
+    def after_wrap_model(self, model: nn.Module) -> None:
+        """Blocks until all workers have called it. If a table differs, later lookups in it raise ConfigError."""
+        tables: dict[str, ActiveRows] = {
+            name: getattr(weight, WINDOW)() for name, weight in model.named_parameters() if is_window(weight)
+        }
+        for name, active_rows in tables.items():
+            if isinstance(rows := active_rows.rows, LocalRows):
+                summary = torch.tensor([rows.spec.seed, len(rows), rows.store.table.head.steps])
+                self._worker.collectives.broadcast([(name, main_summary := summary.clone())])
+                # Defers the error to the first lookup: a later ``run.wrap(optimizer)`` may still move worker 0's table
+                # to the embedding servers, where all workers share it.
+                if not torch.equal(summary, main_summary):
+                    active_rows.on_lookup = partial(_refuse_lookup, name, self._worker.rank)
+
+
+def _refuse_lookup(name: str, rank: int, ids: torch.Tensor) -> NoReturn:
+    raise ConfigError(
+        f"worker {rank} has other rows in {name} than worker 0",
+        why="an Embedding that is in no wrapped optimizer stays on each worker, and is not copied from worker 0",
+        fix="give model.parameters() to the optimizer, also the frozen ones; or load the rows on every worker",
+    )

@@ -1,0 +1,92 @@
+"""Chooses a worker's extensions. Imports one only if the job or a wrapped object needs it."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from torch import nn, optim
+
+from paceline.core.data.batch_sharder import BatchSharder
+from paceline.core.params.flat_layout import is_window
+from paceline.core.params.optimizers import parameters_in
+from paceline.core.process.context import Context
+from paceline.core.worker.extension import Extension
+from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.core.worker.worker import Worker
+from paceline.extensions.federated.privacy import OpacusSeeds
+from paceline.extensions.first_step.comparisons import GradientChecks
+from paceline.extensions.layouts.hosts.stage_runner import Stages
+
+if TYPE_CHECKING:
+    from paceline.extensions.columns.party_clients import WorkerParties
+
+
+class ExtensionRegistry:
+    """Fills ``worker.extensions``. ``context`` is None on other hosts than the coordinator's."""
+
+    def __init__(
+        self,
+        worker: Worker,
+        context: Context | None,
+        remote_stages: Stages | None,
+        models: Sequence[nn.Module],
+        notify_user: Callable[..., None],
+    ) -> None:
+        self._worker = worker
+        self._loaders = weakref.WeakSet[BatchSharder]()
+        self._has_embedding_servers = self._has_local_table_check = False
+        self.parties: WorkerParties | None = None
+        worker.extensions += [OpacusSeeds(worker), GradientChecks(worker, models, notify_user)]
+        if remote_stages is not None:
+            remote_stages.attach(worker.runtime, notify_user)
+            worker.extensions.append(remote_stages)
+        elif context is not None and context.job.stages > 1:
+            from paceline.extensions.layouts.local_pipeline import LocalPipeline
+
+            worker.extensions.append(LocalPipeline(worker, context, notify_user))
+        if context is not None and context.job.parties:
+            from paceline.extensions.columns.party_clients import WorkerParties
+
+            assert isinstance(worker.runtime, LocalRuntime)
+            self.parties = WorkerParties(context, worker.runtime, notify_user)
+            worker.extensions.append(self.parties)
+
+    def add_for_optimizer(self, optimizer: optim.Optimizer) -> None:
+        """Raises ConfigError if the optimizer trains an ``Embedding``, and the run's options do not allow that."""
+        if self._has_embedding_servers or not any(map(is_window, parameters_in(optimizer))):
+            return
+        from paceline.extensions.embeddings.active_rows import trainable_windows
+        from paceline.extensions.embeddings.servers.worker_tables import WorkerTables
+
+        if trainable_windows(optimizer):
+            self._add(WorkerTables(self._worker, self._host_address()))
+            self._has_embedding_servers = True
+
+    def add_for_model(self, model: nn.Module) -> None:
+        if not self._has_local_table_check and any(map(is_window, model.parameters())):
+            from paceline.extensions.embeddings.local_table_check import LocalTableCheck
+
+            self._add(LocalTableCheck(self._worker))
+            self._has_local_table_check = True
+
+    def register_loader(self, loader: BatchSharder) -> None:
+        self._loaders.add(loader)
+        for extension in self._worker.extensions:
+            extension.after_wrap_loader(loader)
+
+    def _add(self, extension: Extension) -> None:
+        self._worker.extensions.append(extension)
+        for loader in self._loaders:  # the script may wrap its loaders before its optimizers
+            extension.after_wrap_loader(loader)
+
+    def _host_address(self) -> str:
+        from paceline.hosts.remote.remote_embedding_calls import coordinator_address
+        from paceline.hosts.remote.remote_runtime import RemoteRuntime
+
+        runtime = self._worker.runtime
+        if isinstance(runtime, LocalRuntime):
+            return coordinator_address(runtime.context)
+        assert isinstance(runtime, RemoteRuntime)
+        return runtime.line.link.own_address
