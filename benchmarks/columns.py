@@ -53,7 +53,9 @@ WAYS = {
         TableWay("one", "one process, all columns", "apart", workers=1, keeps=True),
         TableWay("threads", "the same with 2 threads", "apart", workers=1, keeps=True, threads=2),
         TableWay("workers", "paceline --workers 2, all columns", "paceline"),
-        TableWay("apart", "paceline --apart", "paceline", workers=1, options=("--apart", ",".join(PARTIES))),
+        TableWay(
+            "apart", "paceline --local-parties", "paceline", workers=1, options=("--local-parties", ",".join(PARTIES))
+        ),
         TableWay("tls", "paceline --party, over TLS", "paceline", workers=1, joins=True),
         TableWay("nvflare", "NVFLARE 2.9, as its example", "nvflare", workers=1, options=("example",)),
         TableWay("nvflare_best", "the same, 1 call a step", "nvflare", workers=1, options=("best",)),

@@ -66,7 +66,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         (directory / "train.py").write_text(_SCRIPT)
         for _ in range(given.rounds):
             without_s, _ = train(directory, [*common, "--checkpoint-every", "never"], given.width)
-            with_s, saved = train(directory, [*common, "--checkpoint-every", given.every, "--keep", "2"], given.width)
+            with_s, saved = train(
+                directory, [*common, "--checkpoint-every", given.every, "--keep-checkpoints", "2"], given.width
+            )
             never_s.append(without_s)
             each_s.append((with_s - without_s) / max(saved, 1))
             print(f"{without_s:6.2f} s without, {with_s:6.2f} s with {saved} checkpoints", flush=True)

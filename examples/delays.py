@@ -1,7 +1,7 @@
 """Will a flight from New York arrive 15 minutes late or more? Three owners know a part of the answer.
 
-    python examples/delays.py                                  # all tables in one process
-    paceline run --apart weather,airport examples/delays.py    # the weather and the airport in processes of their own
+    python examples/delays.py  # all tables in one process
+    paceline run --local-parties weather,airport examples/delays.py  # each of these two in its own process
 
 The airline, United, has its own flights, and the answers. The weather office has the weather of each hour. The airport
 knows how many flights are planned, and how late those of all airlines left. Everything was known an hour before the

@@ -1,6 +1,6 @@
 """Which customers will pay their next instalment late? A bank and a telecom company know more together.
 
-    paceline run --apart telecom examples/late_payments.py    # the telecom company's table in a process of its own
+    paceline run --local-parties telecom examples/late_payments.py  # the telecom table in its own process
 
 Two payments in a hundred are late. The bank trains on the first nine months, and can make 1000 calls in the last three.
 It compares how many late payments it would find by both tables, and by its own with scikit-learn's logistic regression.

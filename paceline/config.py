@@ -32,6 +32,15 @@ TRACKERS = ("tensorboard", "wandb", "mlflow", "trackio")  # experiment trackers,
 CODECS = ("none", "bf16", "int8", "int4", "int2")  # ways to compress gradients, with error feedback
 NEVER = "never"  # value of ``checkpoint_every`` that turns off automatic checkpoints
 OLD_NAMES = {"runs": "run_dir"}  # former name -> current name of a Job field; scripts and config files may use either
+# Field of Job -> the option's name for users. Fields, and the keys that a run writes, keep their released names.
+OPTION_NAMES = {
+    "begin_with": "init_weights",
+    "leave": "save_weights",
+    "apart": "local_parties",
+    "return_timeout": "reconnect_timeout",
+    "keep": "keep_checkpoints",
+}
+FIELD_ALIASES = OLD_NAMES | {name: field for field, name in OPTION_NAMES.items()}
 OLD_OPTION = "servers_apart"  # former option, still accepted; users now write server_hosts="own"
 
 
@@ -42,9 +51,16 @@ class _Default(int):
 _KEEP = _Default(2)  # checkpoints kept during a run
 
 
+def option_name(field: str) -> str:
+    return OPTION_NAMES.get(field, field)
+
+
 def renamed(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Replaces old names of options, and ``server_hosts="own:2"`` by ``server_hosts=2, servers_apart=True``."""
-    fields = {OLD_NAMES.get(name, name): value for name, value in options.items()}
+    """Replaces the names of options by their fields, and ``server_hosts="own:2"`` by ``server_hosts=2,
+    servers_apart=True``."""
+    # Aliases come last, and so win: ``dataclasses.replace`` passes all fields beside the changed option.
+    names = sorted(options, key=FIELD_ALIASES.__contains__)
+    fields = {FIELD_ALIASES.get(name, name): options[name] for name in names}
     if isinstance(hosts := fields.get("server_hosts"), str):
         fields |= {"server_hosts": parse_server_hosts(hosts), "servers_apart": True}
     return fields
@@ -54,10 +70,11 @@ def check_names(caller: str, options: Mapping[str, Any], known: set[str], fixes:
     """Raises UsageError for an option that is not in ``known``. ``fixes``: advice to show for specific unknown
     options."""
     for name in sorted(options.keys() - known):
-        close = difflib.get_close_matches(name, known, n=1)
+        names = sorted(map(option_name, known - {OLD_OPTION}))
+        close = difflib.get_close_matches(name, names, n=1)
         raise UsageError(
             f"{caller} has no option {name!r}",
-            why=f"its options are {', '.join(sorted(known - {OLD_OPTION}))}",
+            why=f"its options are {', '.join(names)}",
             fix=fixes.get(name, ""),
             options={close[0]: options[name]} if close else {},
         )
@@ -77,7 +94,7 @@ def _with_old_names(init: Callable[..., None]) -> Callable[..., None]:
 
 @dataclass(frozen=True)
 class Job:
-    """All settings of a run. Command line options have the same names, and docs/cli.md explains them. In addition:
+    """All settings of a run. docs/cli.md explains them as options; ``OPTION_NAMES`` has those with other names.
 
     - ``name``: part of the run directory's name
     - ``max_workers``, ``max_servers``: if None, the properties ``places`` and ``server_places`` give the defaults
@@ -190,7 +207,7 @@ class Job:
             ("port", 0, 2**16 - 1),
         ):
             if getattr(self, name) is not None or getattr(Job, name) is not None:
-                within(name.replace("_", "-"), getattr(self, name), low, high)
+                within(option_name(name).replace("_", "-"), getattr(self, name), low, high)
         if self.max_servers is not None:
             if not self.servers:
                 why = "servers can only be added to a run that was started with one"
@@ -198,7 +215,13 @@ class Job:
             within("max-servers", self.max_servers, self.servers, MAX_SERVERS)
         for name in ("hang_timeout", "return_timeout"):
             value = getattr(self, name)
-            require(is_number(value) and value > 0, name.replace("_", "-"), value, "a number of seconds above 0", 60)
+            require(
+                is_number(value) and value > 0,
+                option_name(name).replace("_", "-"),
+                value,
+                "a number of seconds above 0",
+                60,
+            )
         require(self.until_loss == self.until_loss, "until-loss", self.until_loss, "a number", 0.1)
         if self.clip is not None:
             require(is_number(self.clip) and 0 < self.clip < math.inf, "clip", self.clip, "a number above 0", 1.0)
@@ -250,6 +273,26 @@ class Job:
         """Maps each setting that may change during the run ("workers", "servers", "pace") to its upper limit; 0 if
         ``--adapt`` gives no limit."""
         return parse_adapt(self.adapt or "")
+
+    @property
+    def init_weights(self) -> str | None:
+        return self.begin_with
+
+    @property
+    def save_weights(self) -> str | None:
+        return self.leave
+
+    @property
+    def local_parties(self) -> str | None:
+        return self.apart
+
+    @property
+    def reconnect_timeout(self) -> float:
+        return self.return_timeout
+
+    @property
+    def keep_checkpoints(self) -> int:
+        return self.keep
 
     @property
     def runs(self) -> Path:
@@ -344,7 +387,7 @@ class Job:
         """For vertical federated learning: maps the name of each data table that has its own process to the key file of
         the table's owner.
 
-        The key file is "" if this run starts the process itself (``--apart``).
+        The key file is "" if this run starts the process itself (``--local-parties``).
         """
         apart = dict.fromkeys((name.strip() for name in (self.apart or "").split(",") if name.strip()), "")
         return apart | dict(self.other_owners)
@@ -358,8 +401,8 @@ class Job:
 
     @property
     def parties_here(self) -> int:
-        """The number of local processes that each read one data table (``--apart``, vertical federated learning). Their
-        tables come first in ``parties``."""
+        """The number of local processes that each read one data table (``--local-parties``, vertical federated
+        learning). Their tables come first in ``parties``."""
         return sum(not key for key in self.parties.values())
 
 

@@ -154,7 +154,7 @@ def _check_parties(job: Job) -> None:
     ):
         if is_set:
             what = f"{name.replace('_', '-')} is {getattr(job, name)}, which does not work with parties"
-            raise UsageError(f"{what} (apart, party)", options={name: instead})
+            raise UsageError(f"{what} (local-parties, party)", options={name: instead})
 
 
 def _check_speeds(job: Job) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from paceline.config import OLD_NAMES, OLD_OPTION, Job
+from paceline.config import FIELD_ALIASES, OLD_OPTION, Job, option_name
 from paceline.errors import ConfigError, UsageError
 from paceline.paces import parse_pace
 
@@ -57,7 +57,7 @@ def load(path: Path) -> dict[str, object]:
     values: dict[str, object] = {}
     for key, value in raw.items():
         values |= value if isinstance(value, dict) and key not in KEYS else {key: value}
-    return {OLD_NAMES.get(key, key): _checked(path, key, value) for key, value in values.items()}
+    return {FIELD_ALIASES.get(key, key): _checked(path, key, value) for key, value in values.items()}
 
 
 def _decoded(path: Path, data: bytes) -> str:
@@ -115,12 +115,13 @@ def _toml(key: str, value: object) -> str:
 
 
 def _checked(path: Path, key: str, value: object) -> object:
-    key = OLD_NAMES.get(key, key)
+    key = FIELD_ALIASES.get(key, key)
     if key not in KEYS:
-        close = difflib.get_close_matches(key.replace("-", "_"), KEYS, n=1)
+        keys = [option_name(name) for name in KEYS if name != OLD_OPTION]
+        close = difflib.get_close_matches(key.replace("-", "_"), keys, n=1)
         raise ConfigError(
             f"{path} has an unknown key {key!r}",
-            why=f"the keys are {', '.join(name for name in KEYS if name != OLD_OPTION)}",
+            why=f"the keys are {', '.join(keys)}",
             fix=f"{close[0]} = {json.dumps(value, ensure_ascii=False, default=str)}" if close else "",
         )
     kind, wanted, example = _KINDS[key]

@@ -25,7 +25,7 @@ Weights = dict[str, Tensor]
 
 def train(begin: Path, leave: Path, epochs: int, part: dict[str, str]) -> tuple[Weights, int]:
     """Trains for some epochs in a process of its own. Returns the weights and the number of samples."""
-    options = [f"--begin-with={begin}", f"--leave={leave}", f"--epochs={epochs}", f"--run-dir={leave.parent}"]
+    options = [f"--init-weights={begin}", f"--save-weights={leave}", f"--epochs={epochs}", f"--run-dir={leave.parent}"]
     command = [sys.executable, "-m", "paceline", "run", "--workers=1", "--threads=1", "--quiet", "--json", *options]
     script = Path(__file__).with_name("digits.py")
     done = subprocess.run([*command, str(script)], env={**os.environ, **part}, stdout=subprocess.PIPE, check=True)

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from paceline.config import Job
+from paceline.config import FIELD_ALIASES, Job, option_name
 from paceline.core.process.context import Context
 from paceline.errors import warning
 from paceline.protocol import messages
@@ -26,7 +26,7 @@ def warn_in_run(options: Mapping[str, Any], context: Context) -> None:
         if job.setting(name) == default.setting(name) and str(job.setting(name)) != str(value)
     }
     if ignored and context.rank == 0:
-        what = f"the run ignores {' and '.join(ignored)} in paceline.init"
+        what = f"the run ignores {' and '.join(map(option_name, ignored))} in paceline.init"
         why = "the script's options count only under torchrun"
         context.channel.send(messages.UserNotice(warning(what, why=why, fix=f"paceline run {_flags(ignored)}")))
 
@@ -34,9 +34,17 @@ def warn_in_run(options: Mapping[str, Any], context: Context) -> None:
 def warn_alone(options: Mapping[str, Any], environment: Mapping[str, str]) -> None:
     """Warns that options are ignored because the script was started with plain ``python``. Checks ``paceline.init``'s
     arguments and the PACELINE_* environment variables, but only options that would change the result."""
-    given = {name: options.get(name, environment.get(f"PACELINE_{name.upper()}")) for name in _FOR_ONE_PROCESS}
+    variables = {
+        FIELD_ALIASES.get(name, name): environment[variable]
+        for name in (*_FOR_ONE_PROCESS, *map(option_name, _FOR_ONE_PROCESS))
+        if (variable := f"PACELINE_{name.upper()}") in environment
+    }
+    given = {name: options.get(name, variables.get(name)) for name in _FOR_ONE_PROCESS}
     if ignored := {name: value for name, value in given.items() if value is not None}:
-        what, why = f"the script trains without {' and '.join(ignored)}", "started with plain python, it has no options"
+        what, why = (
+            f"the script trains without {' and '.join(map(option_name, ignored))}",
+            "started with plain python, it has no options",
+        )
         text = warning(what, why=why, fix=f"paceline run --workers 1 {_flags(ignored)}")
         sys.stderr.write(f"paceline: {text}\n")
 
@@ -45,5 +53,5 @@ def _flags(options: Mapping[str, Any]) -> str:
     """Returns the arguments for a suggested ``paceline run`` command: the options as flags, then the script's path."""
     flags = []
     for name, value in options.items():
-        flags += [f"--{name.replace('_', '-')}", *([] if value is True else [str(value)])]
+        flags += [f"--{option_name(name).replace('_', '-')}", *([] if value is True else [str(value)])]
     return shlex.join([*flags, sys.argv[0]])

@@ -37,7 +37,7 @@ _ON_THE_COMMAND_LINE = {
     "engine": "paceline run --engine ray SCRIPT",
     "hosts": "paceline run --hosts localhost,ADDRESS SCRIPT",
     "ray_address": "paceline run --engine ray --ray-address ADDRESS SCRIPT",
-    "apart": "paceline run --apart NAMES SCRIPT",
+    "apart": "paceline run --local-parties NAMES SCRIPT",
     "party": "paceline run --party NAME=KEY SCRIPT",
 }
 # Program that starts processes -> environment variables with the number of processes and with this process's rank.
@@ -169,8 +169,9 @@ class StageRun(Run):
 
 
 class PartyRun(Run):
-    """The run object in a process that trains one table's sub-model (``--apart``, ``--party``). In this process, the
-    user's script runs only up to ``run.columns``, which trains until the run is over and then ends the process."""
+    """The run object in a process that trains one table's sub-model (``--local-parties``, ``--party``). In this
+    process, the user's script runs only up to ``run.columns``, which trains until the run is over and then ends the
+    process."""
 
     is_main = False
 
@@ -190,7 +191,7 @@ class PartyRun(Run):
             raise UsageError(
                 f"the script has no {which} before run.wrap",
                 why=f"its tables are {', '.join(passed)}",
-                fix=f"paceline run --apart {','.join(passed)} SCRIPT",
+                fix=f"paceline run --local-parties {','.join(passed)} SCRIPT",
             )
         raise UsageError(f"a party's script called run.wrap before {which}", fix=f"move {which} above run.wrap")
 

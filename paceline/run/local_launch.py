@@ -1,5 +1,5 @@
-"""Starts a run on this machine. With ``--apart``, also starts one process for each named data table, which trains that
-table's sub-model."""
+"""Starts a run on this machine. With ``--local-parties``, also starts one process for each named data table, which
+trains that table's sub-model."""
 
 from __future__ import annotations
 

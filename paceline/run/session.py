@@ -194,8 +194,9 @@ class Run:
         """Returns a module that maps row numbers of the data table ``name`` to feature vectors. ``module.rows(*keys)``
         looks up the row numbers for keys.
 
-        ``build`` reads the table and returns ``paceline.Columns``. With ``--apart NAME``, only one separate process
-        calls ``build`` and has the table. Call this on every worker, before ``wrap``. Raises ConfigError, UsageError.
+        ``build`` reads the table and returns ``paceline.Columns``. With ``--local-parties NAME``, only one separate
+        process calls ``build`` and has the table. Call this on every worker, before ``wrap``. Raises ConfigError,
+        UsageError.
         """
         check_is_function(name, build)
         parties = None if self.worker is None else self._registry.parties
@@ -295,7 +296,8 @@ class Run:
         return ObjectCollectives(self._rank, None if self.worker is None else self._add_up, self._tell)
 
     def _take_models(self, models: Sequence[nn.Module]) -> None:
-        """Loads the initial weights (``--begin-with``), and registers the models for the final save (``--leave``)."""
+        """Loads the initial weights (``--init-weights``), and registers the models for the final save
+        (``--save-weights``)."""
         assert self.worker is not None
         job = self.worker.job
         for model in models:

@@ -1,4 +1,4 @@
-"""Loads the initial weights of a run (``--begin-with``), and saves its final weights (``--leave``).
+"""Loads the initial weights of a run (``--init-weights``), and saves its final weights (``--save-weights``).
 
 Both are safetensors files with the names of ``model.state_dict()``. If a script wraps several models, the names of the
 second and later models get a prefix: ``model1/layer.weight``. The file's metadata records how the columns of data

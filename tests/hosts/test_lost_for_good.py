@@ -22,7 +22,7 @@ def test_a_run_that_loses_a_machine_leaves_a_checkpoint(runner: Runner, hosts: t
     runner.write("counting.py", COUNTING)
     runner.write("forever.py", FOREVER)
     settings = {"PACELINE_JOB_KEY_FILE": "job.key", "PACELINE_CHECKPOINT_EVERY": "2h", "PACELINE_PACE": pace}
-    settings["PACELINE_RETURN_TIMEOUT"] = "3"
+    settings["PACELINE_RECONNECT_TIMEOUT"] = "3"
     common = ["-m", "torch.distributed.run", "--nnodes", "2", "--nproc-per-node", "1", "--master-port", "29519"]
     first, second = (
         runner.start_in(

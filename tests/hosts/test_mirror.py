@@ -73,7 +73,7 @@ def test_two_hosts_that_are_resumed_go_on_to_the_bit(runner: Runner, hosts: tupl
     before."""
     standing.prepare(runner, [])
     runner.write("train.py", TRAINING.replace("int(sys.argv[1]), int(sys.argv[2])", "3, 0"))
-    first, second = start(runner, hosts, "train.py", PACELINE_CHECKPOINT_EVERY="5", PACELINE_KEEP="9")
+    first, second = start(runner, hosts, "train.py", PACELINE_CHECKPOINT_EVERY="5", PACELINE_KEEP_CHECKPOINTS="9")
     assert second.end().code == 0
     whole = first.end()
     expected = numbers(whole)

@@ -15,7 +15,7 @@ from tests.support.processes.runner import Ended, Runner
 @pytest.mark.parametrize("pace", ["sync", "async", "local:3"])
 def test_no_host_steps_with_the_old_rates(pace: str, runner: Runner, hosts: tuple[Host, Host]) -> None:
     def train(**variables: str) -> Ended:
-        ranks = start(runner, hosts, "train.py", PACELINE_PACE=pace, PACELINE_KEEP="9", **variables)
+        ranks = start(runner, hosts, "train.py", PACELINE_PACE=pace, PACELINE_KEEP_CHECKPOINTS="9", **variables)
         second, first = (running.end() for running in reversed(ranks))
         assert (first.code, second.code) == (0, 0), first.err + second.err
         return first

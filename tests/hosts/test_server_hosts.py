@@ -145,7 +145,7 @@ def test_a_run_that_is_resumed_goes_on_to_the_bit(runner: Runner, hosts: tuple[H
     standing.prepare(runner, [])
     runner.write("train.py", TRAINING)
     arguments = ("train.py", "3", "0")
-    ended = both_sides(start(runner, hosts, *arguments, PACELINE_CHECKPOINT_EVERY="5", PACELINE_KEEP="9"))
+    ended = both_sides(start(runner, hosts, *arguments, PACELINE_CHECKPOINT_EVERY="5", PACELINE_KEEP_CHECKPOINTS="9"))
     expected = numbers(ended)
     (ended.directory / "numbers.json").unlink()
     for late in sorted((ended.directory / "checkpoints").iterdir())[3:]:

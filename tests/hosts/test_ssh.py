@@ -111,7 +111,7 @@ def test_a_host_may_let_few_in_at_a_time(
 def test_no_process_is_left_on_either_host(runner: Runner, hosts: tuple[Host, Host], path: str, by: str) -> None:
     runner.write("forever.py", FOREVER)
     running = start(
-        runner, hosts, path, "--return-timeout", "20", "--min-workers", "2", "--standby", "none", "forever.py"
+        runner, hosts, path, "--reconnect-timeout", "20", "--min-workers", "2", "--standby", "none", "forever.py"
     )
     running.until("it trains")
     if by == "ctrl-c":

@@ -10,7 +10,7 @@ from tests.support.processes.runner import Runner
 @pytest.mark.long
 def test_three_owners_learn_that_wind_delays_flights(runner: Runner) -> None:
     (runner.folder / "examples").symlink_to(ROOT / "examples")
-    options = ["--workers", "1", "--apart", "weather,airport"]
+    options = ["--workers", "1", "--local-parties", "weather,airport"]
     path = make_flights(runner)
     ended = runner.start_run("examples/delays.py", *options, args=["--epochs", "30"], PYTHONPATH=path).end()
     assert ended.code == 0, ended.err

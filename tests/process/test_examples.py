@@ -167,7 +167,7 @@ def test_clients_together_learn_more_digits_than_each_alone(runner: Runner) -> N
 @pytest.mark.long
 def test_two_owners_find_more_late_payments_than_the_bank_alone(runner: Runner) -> None:
     options = ("--customers", "4000", "--epochs", "2")
-    ended = runner.paceline("run", "--json", "--apart", "telecom", str(EXAMPLES / "late_payments.py"), *options)
+    ended = runner.paceline("run", "--json", "--local-parties", "telecom", str(EXAMPLES / "late_payments.py"), *options)
     alone, together = said(ended, r"average precision (\S+),")
     assert alone < together
     calls_alone, calls_together = said(ended, r"(\d+)% found")

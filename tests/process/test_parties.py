@@ -54,7 +54,9 @@ def trained(log: str) -> str:
 @pytest.mark.slow
 def test_killed_party_is_replaced_and_the_result_is_that_without_parties(runner: Runner) -> None:
     plain = runner.run(AIRLINE, args=["show"])
-    apart = runner.run(AIRLINE, "--apart", "weather", "--leave", "trained.safetensors", args=["show", "kill"])
+    apart = runner.run(
+        AIRLINE, "--local-parties", "weather", "--save-weights", "trained.safetensors", args=["show", "kill"]
+    )
     assert (plain.code, apart.code) == (0, 0), apart.err
     assert trained(apart.log(0)) == trained(plain.log(0))
     left = load_file(runner.folder / "trained.safetensors")

@@ -47,7 +47,7 @@ def test_ctrl_c_and_resume_leave_the_same_bits(options: str, stop_at: int, runne
 @pytest.mark.parametrize("pace", ["sync", "async"])
 def test_checkpoints_come_by_the_clock(pace: str, runner: Runner) -> None:
     runner.write("counting.py", kills.COUNTING)
-    running = runner.start_run(kills.FOREVER, "--pace", pace, "--checkpoint-every", "1s", "--keep", "9")
+    running = runner.start_run(kills.FOREVER, "--pace", pace, "--checkpoint-every", "1s", "--keep-checkpoints", "9")
     running.until(" saved in ")
     running.signal(signal.SIGINT)
     ended = running.end()
@@ -59,7 +59,7 @@ def test_checkpoints_come_by_the_clock(pace: str, runner: Runner) -> None:
 
 @pytest.mark.long
 def test_a_run_goes_on_from_its_newest_good_checkpoint(runner: Runner) -> None:
-    first = trained(runner, "--checkpoint-every", "10", "--keep", "9", args=["3", "0"])
+    first = trained(runner, "--checkpoint-every", "10", "--keep-checkpoints", "9", args=["3", "0"])
     expected = numbers(first)
     *before, newest = sorted((first.directory / "checkpoints").iterdir())
     (first.directory / "numbers.json").unlink()

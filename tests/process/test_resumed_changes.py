@@ -12,7 +12,7 @@ from tests.support.processes.runner import Ended, Runner
 
 def saving(step: int) -> tuple[str, ...]:
     """Returns the options of a run that saves one checkpoint, at ``step``."""
-    return "--checkpoint-every", str(step), "--steps", str(step + 3), "--keep", "9"
+    return "--checkpoint-every", str(step), "--steps", str(step + 3), "--keep-checkpoints", "9"
 
 
 def newest(ended: Ended) -> Path:

@@ -50,7 +50,7 @@ def test_a_node_is_lost_and_one_comes_and_a_server_is_killed(runner: Runner, clu
     runner.write("count.py", COUNT)
     os.mkfifo(runner.folder / "gone")
     nodes = [cluster.add_node(**node(1)) for _ in range(2)]
-    running = runner.start_run("count.py", *options(cluster, "--pace", pace, "--return-timeout", "120"))
+    running = runner.start_run("count.py", *options(cluster, "--pace", pace, "--reconnect-timeout", "120"))
     with open(runner.folder / "gone", "r+b", buffering=0) as pipe:
         running.until("it trains")
         (run,) = (runner.folder / "runs").iterdir()
@@ -81,7 +81,7 @@ def test_a_run_that_is_resumed_is_apart_again_to_the_bit(runner: Runner, cluster
     cluster.add_node(**node(2))
     standing.prepare(runner, [])
     runner.write("train.py", TRAINING)
-    more = ("--checkpoint-every", "5", "--keep", "9")
+    more = ("--checkpoint-every", "5", "--keep-checkpoints", "9")
     ended = runner.start_run("train.py", *options(cluster, *more), args=("3", "0")).end()
     expected = numbers(ended)
     (ended.directory / "numbers.json").unlink()

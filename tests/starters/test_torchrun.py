@@ -213,7 +213,7 @@ def test_the_others_go_on_where_that_many_are_enough(runner: Runner, pace: str) 
     """At sync batches are dealt by number: what the lost one had left of its part of the epoch is dealt anew."""
     runner.write("counting.py", COUNTING)
     runner.write("count.py", COUNT)
-    variables = {"PACELINE_MIN_WORKERS": "1", "PACELINE_PACE": pace, "PACELINE_RETURN_TIMEOUT": "1"}
+    variables = {"PACELINE_MIN_WORKERS": "1", "PACELINE_PACE": pace, "PACELINE_RECONNECT_TIMEOUT": "1"}
     first, second = manually(runner, "count.py", "die", **variables)
     assert second.end().code == -signal.SIGKILL
     ended = first.end()
@@ -279,7 +279,7 @@ def test_a_run_that_is_resumed_goes_on_to_the_bit(runner: Runner) -> None:
     standing.prepare(runner, [])
     runner.write("train.py", TRAINING)
     arguments = ("train.py", "3", "0")
-    for running in manually(runner, *arguments, PACELINE_CHECKPOINT_EVERY="5", PACELINE_KEEP="9"):
+    for running in manually(runner, *arguments, PACELINE_CHECKPOINT_EVERY="5", PACELINE_KEEP_CHECKPOINTS="9"):
         ended = running.end()
         assert ended.code == 0, ended.err
     expected = numbers(ended)

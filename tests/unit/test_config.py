@@ -177,7 +177,7 @@ def test_the_outer_step_takes_numbers(value: Any) -> None:
         ({"adapt": "workers", "engine": "ray"}, "adapt does not work with engine ray"),
         ({"port": 65536}, "port is 65536; it must be 65535 or less"),
         ({"gpus": 1.5}, "gpus is 1.5; it must be a whole number, or a fraction such as 0.5"),
-        ({"return_timeout": 0}, "return-timeout is 0; it must be a number of seconds above 0"),
+        ({"return_timeout": 0}, "reconnect-timeout is 0; it must be a number of seconds above 0"),
         (
             {"engine": "ray", "data": "served"},
             "data is served, which works on one machine only; this run is started by ray",

@@ -161,7 +161,7 @@ def next_command(name: str) -> str:
         case "linear" if importlib.util.find_spec("sklearn") is not None:
             arguments = "demo digits"
         case "columns":
-            arguments = f"run --apart {APART} {_typed(example(name))}"
+            arguments = f"run --local-parties {APART} {_typed(example(name))}"
         case _:
             arguments = f"run --workers 2 {_typed(example(name))}"
     if shutil.which("paceline"):
@@ -182,7 +182,7 @@ def affordable(samples_per_s: float, seconds: float, workers: int) -> int:
     return min(steps * each, max(MAX_SAMPLES, MIN_STEPS * each))
 
 
-_FIRST = (  # (label, table that a separate process reads (--apart), arguments for examples/delays.py)
+_FIRST = (  # (label, table that a separate process reads (--local-parties), arguments for examples/delays.py)
     ("the airline alone", None, ("--without", "weather", "airport")),
     ("with the weather", "weather", ("--without", "airport")),
     ("all tables in one process", None, ()),

@@ -20,7 +20,7 @@ from paceline.cli.parsing.options import (
 )
 from paceline.cli.terminal.formatting import plural
 from paceline.cli.terminal.output import print_json, print_table, screen
-from paceline.config import OLD_NAMES, OLD_OPTION, Job
+from paceline.config import FIELD_ALIASES, OLD_OPTION, Job, option_name
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import what_a_trial_changes
 from paceline.starters.ssh.ssh_hosts import host_of_each, names_of_this_machine, threads_each
@@ -96,8 +96,8 @@ def _values(job: Job) -> dict[str, Any]:
 
 
 def _with_old_names(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Adds each renamed option under its old name, too, for programs that read the old name from ``--json``."""
-    return dict(values) | {old: values[new] for old, new in OLD_NAMES.items()}
+    """Lists each renamed option under both names, for programs that read ``--json``."""
+    return dict(values) | {alias: values[field] for alias, field in FIELD_ALIASES.items()}
 
 
 def effective(job: Job, option: str) -> str:
@@ -143,6 +143,10 @@ def _print_settings(job: Job, settings: RunOptions, screen: Screen, *, everythin
     if (old := sources.pop(OLD_OPTION)) != "default" and sources["server_hosts"] == "default":
         sources["server_hosts"] = old
     shown = [name for name, source in sources.items() if everything or source != "default" or name in ALWAYS]
-    print_table(screen, ("option", "value", "from"), [(name, effective(job, name), sources[name]) for name in shown])
+    print_table(
+        screen,
+        ("option", "value", "from"),
+        [(option_name(name), effective(job, name), sources[name]) for name in shown],
+    )
     if left := len(sources) - len(shown):
         screen.print(f"{left} more options have their default value; --all shows them", soft_wrap=True)

@@ -1,4 +1,4 @@
-"""``paceline rows``: lists or exports the tables of ``paceline.Embedding`` in a run's newest checkpoint."""
+"""``paceline embeddings``: lists or exports the tables of ``paceline.Embedding`` in a run's newest checkpoint."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def _newest_checkpoint(run: RunFiles) -> LoadedCheckpoint:
         is_done = run.status == "done"
         raise ConfigError(
             f"run {run.name!r} has no checkpoint",
-            why="a run that is done keeps none, unless --keep or --checkpoint-every is given"
+            why="a run that is done keeps none, unless --keep-checkpoints or --checkpoint-every is given"
             if is_done
             else "it has not saved one: see --checkpoint-every",
             fix="call table.export(path) at the end of the script, or paceline.export_model(model, path)",
@@ -85,4 +85,4 @@ def _chosen(typed: str, names: Sequence[str], run: RunFiles) -> str:
     what, why = f"run {run.name!r} has no table {typed!r}", f"its tables are {', '.join(names)}"
     if close := nearest(typed, names):
         raise UsageError(what, why=why, meant=(typed, close))
-    raise UsageError(what, why=why, fix=f"paceline rows {named(run.directory)}")
+    raise UsageError(what, why=why, fix=f"paceline embeddings {named(run.directory)}")

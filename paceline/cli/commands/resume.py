@@ -165,8 +165,8 @@ def _nothing_saved(found: RunFiles) -> PacelineError:
         return UsageError(
             what, why=f"run {other.name!r} has one", fix=f"paceline resume {shlex.quote(str(other.directory))}"
         )
-    why = "the checkpoints of a run that is done are deleted, unless --keep or --checkpoint-every is given"
-    option = ["--keep", "1"]
+    why = "the checkpoints of a run that is done are deleted, unless --keep-checkpoints or --checkpoint-every is given"
+    option = ["--keep-checkpoints", "1"]
     if found.steps and found.summary is not None and found.summary.seconds < FIRST_S:
         why, option = "it was over before a checkpoint was due", ["--checkpoint-every", str(found.steps)]
     return UsageError(what, why=why, fix=shlex.join(["paceline", "run", *option, "--config", path]))

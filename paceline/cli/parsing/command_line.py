@@ -13,9 +13,18 @@ from itertools import islice
 from pathlib import Path
 
 from paceline.cli.parsing.command_table import COMMANDS, VALUED, subcommands
-from paceline.cli.parsing.options import OPTIONS, Flags, converted, descriptions, example_of, flag, flag_and_value
+from paceline.cli.parsing.options import (
+    OPTIONS,
+    Flags,
+    converted,
+    descriptions,
+    example_of,
+    field_name,
+    flag,
+    flag_and_value,
+)
 from paceline.cli.parsing.script_inspection import reads_arguments, words_of
-from paceline.config import OLD_OPTION
+from paceline.config import OLD_OPTION, OPTION_NAMES
 from paceline.core.process.entrypoint import MODULE, Script
 from paceline.errors import UsageError
 
@@ -29,6 +38,8 @@ ALIASES = {  # option of torchrun, accelerate or mpirun -> paceline's option
     "--log-dir": "--run-dir",  # logs are in each run's directory
     "--module": MODULE,
 }
+FORMER_FLAGS = {"--" + field.replace("_", "-"): flag(field) for field in OPTION_NAMES}
+_FORMER_COMMANDS = {"rows": "embeddings"}
 # Commands whose first argument is a script or the name of a demo. All later arguments belong to the script.
 _HAVE_SCRIPT = ("run", "demo", "plan", "lr-find", "compare", "export slurm", "export k8s", "export flower")
 # Options of paceline that users may also write after the script's name. This is safe because scripts rarely define
@@ -75,7 +86,7 @@ def parse(tokens: Sequence[str]) -> tuple[str, list[str], Flags]:
     arguments: list[str] = []
     for group in grouped(rest):
         typed, equals, value = group[0].partition("=")
-        option = typed[2:].replace("-", "_")
+        option = field_name(typed)
         is_of_script = name == "join" and len(arguments) > 1 and typed not in known
         if not typed.startswith("-") or is_of_script:
             arguments += group
@@ -119,15 +130,15 @@ def split(tokens: Sequence[str]) -> tuple[list[str], list[str]]:
     ours, script = renamed[:at], renamed[at : at + 1] + list(tokens[at + 1 :])
     if script and name != "demo":
         own = {"--seeds"} if name == "compare" else {"--nodes"} if name.startswith("export") else set()
-        known = AFTER_SCRIPT | own
-        taken, script = _take(script, known - {token.partition("=")[0] for token in ours})
-        ours += taken
+        before_script = {token.partition("=")[0] for token in ours}
+        taken, script = _take(script, {name for name in AFTER_SCRIPT | own if _renamed(name) not in before_script})
+        ours += map(_renamed, taken)
     return ours, script
 
 
 def command_of(tokens: Sequence[str]) -> str:
     """Returns the name of the command that the tokens begin with, such as ``runs show``, or an empty string."""
-    names = (" ".join(tokens[:2]), *tokens[:1])
+    names = (" ".join(tokens[:2]), *(_FORMER_COMMANDS.get(word, word) for word in tokens[:1]))
     return next((name for name in names if name in COMMANDS), "")
 
 
@@ -198,7 +209,7 @@ def _take(script: list[str], known: set[str]) -> tuple[list[str], list[str]]:
         ours = {name for name in ours if name[2:] not in words}
     taken: list[str] = []
     left: list[str] = []
-    for group in grouped(script[:end], ours & VALUED):
+    for group in grouped(script[:end], {name for name in ours if _renamed(name) in VALUED}):
         (taken if group[0].partition("=")[0] in ours else left).extend(group)
     if len(left) == (2 if left[0] == MODULE else 1):
         end += 1  # drops the "--" that separates paceline's options from the script's
@@ -211,7 +222,7 @@ def _renamed(token: str) -> str:
     if re.fullmatch(r"-n\d+", token):
         name, equals, value = "-n", "=", token[2:]
     name = name.replace("_", "-") if name.startswith("--") else name
-    return ALIASES.get(name, name) + equals + value
+    return (ALIASES | FORMER_FLAGS).get(name, name) + equals + value
 
 
 def _unknown_option(word: str, known: Collection[str], tokens: Sequence[str], help: str) -> UsageError:

@@ -352,21 +352,21 @@ Examples:
   paceline key
   paceline key ~/.config/paceline/night.key""",
     ),
-    "rows": Command(
+    "embeddings": Command(
         "paceline.cli.commands.embedding_listing:show_rows",
         "List or export the paceline.Embedding tables of a run.",
         "[OPTIONS] [RUN] [TABLE]",
         {**RUN, "TABLE": "name of a table in the model, such as users [default: all]"},
         {"Options": ROWS | DIRECTORY | JSON},
         """\
-Reads the run's newest checkpoint. A run that is done has one only with --keep or
+Reads the run's newest checkpoint. A run that is done has one only with --keep-checkpoints or
 --checkpoint-every. An export has each row's id, values, count and last use.
 paceline.Embedding.open serves a table from it, paceline.open_model a whole model.
 
 Examples:
-  paceline rows
-  paceline rows clicks users --output users.safetensors
-  paceline rows clicks --output clicks.safetensors""",
+  paceline embeddings
+  paceline embeddings clicks users --output users.safetensors
+  paceline embeddings clicks --output clicks.safetensors""",
     ),
     "config": Command("", "Show the value of each option, and where it was set.", "COMMAND"),
     "config show": Command(
@@ -403,7 +403,7 @@ GROUPS = {
     "Tune a training": ("lr-find", "compare", "scale", "simulate"),
     "Several machines": ("attach", "stop", "key", "export"),
     "Several data owners": ("join",),
-    "Large embeddings": ("rows",),
+    "Large embeddings": ("embeddings",),
     "Checks and settings": ("doctor", "config", "completion"),
 }
 

@@ -18,11 +18,14 @@ from paceline.config import (
     ASSIGNMENTS,
     CODECS,
     COMPENSATION,
+    FIELD_ALIASES,
     MAX_PROFILED,
     NEVER,
     OLD_OPTION,
+    OPTION_NAMES,
     TRACKERS,
     Job,
+    option_name,
 )
 from paceline.config_values import seconds_of
 from paceline.errors import UsageError, warning
@@ -48,7 +51,7 @@ JOB_OPTIONS: OptionTable = {
     "Checkpoints and failures": {
         "--checkpoint-every N": "save a checkpoint every N steps, or every 30s, 5m, 2h; never: only at a signal "
         "[default: every 1 to 30 minutes]",
-        "--keep N": "number of checkpoints to keep, also when the run is done [default: 2 while it trains]",
+        "--keep-checkpoints N": "number of checkpoints to keep, also when the run is done [default: 2 while it trains]",
         "--restarts N": "replace a worker that dies, at most N times in a row without progress [default: 3]",
         "--min-workers N": "keep training while at least N workers are left [default: all; 1 with --hosts]",
         "--hang-timeout S": "replace a worker that blocks the others for S seconds [default: 600]",
@@ -69,9 +72,10 @@ JOB_OPTIONS: OptionTable = {
         "sends batches to all workers [default: shared]",
         "--assign HOW": f"how samples are divided among workers: {', '.join(ASSIGNMENTS)} [default: "
         "lease at bounded and async, else round_robin]",
-        "--begin-with FILE": "start from the weights in this safetensors file [default: the script's own]",
-        "--leave FILE": "write the trained weights to this safetensors file [default: none]",
-        "--apart NAMES": "tables in run.columns that are each read by a separate process: weather,airport [default: "
+        "--init-weights FILE": "start from the weights in this safetensors file [default: the script's own]",
+        "--save-weights FILE": "write the trained weights to this safetensors file [default: none]",
+        "--local-parties NAMES": "tables in run.columns that are each read by a separate process: weather,airport "
+        "[default: "
         "none]",
         "--party NAME=KEY": "train with another data owner, who has table NAME and the same key file KEY (see paceline "
         "join); for several: A=KEY,B=KEY",
@@ -122,7 +126,7 @@ JOB_OPTIONS: OptionTable = {
         "--insecure": "connect without encryption and authentication [default: off]",
         "--server-hosts N": "number of machines for the parameter servers; own or own:N: 1 or N machines without "
         "workers [default: one per server with Ray, else 1]",
-        "--return-timeout S": "wait S seconds for a lost worker to reconnect [default: 60]",
+        "--reconnect-timeout S": "wait S seconds for a lost worker to reconnect [default: 60]",
     },
     "Output": {
         "--track NAMES": f"send the loss, the speed and what run.log gets to {', '.join(TRACKERS)}; separate several "
@@ -136,11 +140,22 @@ JOB_OPTIONS: OptionTable = {
 
 
 def flag(option: str) -> str:
-    return "--" + option.replace("_", "-")
+    return "--" + option_name(option).replace("_", "-")
 
 
 def variable(option: str) -> str:
-    return "PACELINE_" + option.upper()
+    return "PACELINE_" + option_name(option).upper()
+
+
+def field_name(flag: str) -> str:
+    """Returns ``run_dir`` for ``--run-dir``, and ``keep`` for ``--keep-checkpoints``."""
+    name = flag[2:].replace("-", "_")
+    return FIELD_ALIASES.get(name, name)
+
+
+def _variable_names(option: str) -> list[str]:
+    """Returns the option's variable, then its former one, which exported jobs may still set."""
+    return [variable(option), *(["PACELINE_" + option.upper()] if option in OPTION_NAMES else [])]
 
 
 def descriptions(table: OptionTable) -> dict[str, str]:
@@ -154,9 +169,7 @@ def flag_and_value(typed: str) -> tuple[str, str]:
     return flag, next((word for word in rest if not word.startswith("-")), "")
 
 
-_DESCRIPTIONS = {
-    flag_and_value(typed)[0][2:].replace("-", "_"): text for typed, text in descriptions(JOB_OPTIONS).items()
-}
+_DESCRIPTIONS = {field_name(flag_and_value(typed)[0]): text for typed, text in descriptions(JOB_OPTIONS).items()}
 OPTIONS = (*_DESCRIPTIONS, OLD_OPTION)
 SWITCHES = ("dry_run", "quiet", "json")
 _OTHER_VARIABLES = ("config", "resume", "job_key", "job_key_file", "groups", "devices")
@@ -204,8 +217,8 @@ def resolve(
     for option in OPTIONS:
         if option in flags:
             values[option], sources[option] = converted(option, flags[option], flag(option)), flag(option)
-        elif in_variable := environment.get(variable(option)):
-            values[option], sources[option] = converted(option, in_variable, variable(option)), variable(option)
+        elif name := next(filter(environment.get, _variable_names(option)), None):
+            values[option], sources[option] = converted(option, environment[name], name), name
         elif option in file:
             values[option], sources[option] = file[option], str(config)
         else:
@@ -225,7 +238,7 @@ def resolve(
 
 def notes_of_variables(environment: Mapping[str, str]) -> list[str]:
     """Returns a warning for each unknown variable that begins with PACELINE_."""
-    known = [variable(name) for name in (*OPTIONS, *SWITCHES, *_OTHER_VARIABLES)]
+    known = [name for option in (*OPTIONS, *SWITCHES, *_OTHER_VARIABLES) for name in _variable_names(option)]
     notes = []
     for name in sorted(environment):
         if name.startswith(variable("")) and name not in known:
@@ -263,7 +276,7 @@ def converted(option: str, text: str | bool, source: str) -> Any:
     try:
         return convert(text)
     except ValueError:
-        fix = f"unset {source}" if source == variable(option) else ""
+        fix = f"unset {source}" if source in _variable_names(option) else ""
         raise UsageError(f"{source} is {text!r}; it must be {wanted}", fix=fix, options={option: example}) from None
 
 

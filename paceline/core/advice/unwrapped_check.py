@@ -62,8 +62,8 @@ def _is_summed(done: PartialPass, passes: Sequence[PartialPass], summed_at: int)
 def _own_parameters(model: nn.Module) -> list[tuple[str, nn.Parameter]]:
     """Returns the named parameters whose values are in this process.
 
-    With ``--apart``, the other parameters are in a process that may be waiting for this one, so reading them could
-    deadlock.
+    With ``--local-parties``, the other parameters are in a process that may be waiting for this one, so reading them
+    could deadlock.
     """
     return [(name, one) for name, one in model.named_parameters() if not (is_remote(one) or is_window(one))]
 

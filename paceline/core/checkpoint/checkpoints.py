@@ -271,7 +271,10 @@ class Checkpoints:
         if error.errno in _FULL:
             with contextlib.suppress(OSError):
                 what += f"; it needs {_mb(needed_bytes)}, and {_mb(self._free_bytes())} are free"
-            fix = "free some space, keep fewer checkpoints (--keep 1), or choose another folder with --run-dir"
+            fix = (
+                "free some space, keep fewer checkpoints (--keep-checkpoints 1), or choose another folder with "
+                "--run-dir"
+            )
             if is_optional:
                 why = "automatic checkpoints leave half of the free space to other files; earlier ones are unchanged"
         return HostError(what, why=why, fix=fix)

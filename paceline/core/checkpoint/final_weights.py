@@ -1,4 +1,4 @@
-"""Writes the file of ``--leave``: the trained weights of a run."""
+"""Writes the file of ``--save-weights``: the trained weights of a run."""
 
 from __future__ import annotations
 

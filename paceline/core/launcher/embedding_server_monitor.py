@@ -56,6 +56,6 @@ def warning_of_unsaved_rows(job: Job, directory: Path, trained_s: float) -> str:
         return warning(
             f"{what}, so the run keeps its last checkpoint",
             why=f"the rows of later steps are lost; to have them, end the script with {call}",
-            fix=shlex.join(["paceline", "rows", str(directory), "--output", "model.safetensors"]),
+            fix=shlex.join(["paceline", "embeddings", str(directory), "--output", "model.safetensors"]),
         )
     return warning(f"{what}, so they are lost", fix=f"end the script with {call}") if trained_s >= FIRST_S else ""

@@ -36,7 +36,7 @@ class Leave(SystemExit):
 
 
 class FinalFile(Protocol):
-    """Interface to the file in which the trained weights are saved at the end of a run (``--leave``).
+    """Interface to the file in which the trained weights are saved at the end of a run (``--save-weights``).
 
     ``FinalWeightsFile`` in ``run/weight_files.py`` implements and documents the methods.
     """
@@ -68,7 +68,8 @@ class TrainingTermination:
         self._ended_in = 0  # number of the batch during which training ended; 0 if there is none
         self._steps_together = job.pace.averages_gradients and context.pushing is None
         self._came_late = False  # True if training was over before this worker's last step was applied
-        self.final_file: FinalFile | None = None  # saves the trained weights at the end; None without ``--leave``
+        # Saves the trained weights at the end; None without ``--save-weights``.
+        self.final_file: FinalFile | None = None
 
     @property
     def over(self) -> bool:

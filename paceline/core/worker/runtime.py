@@ -210,7 +210,7 @@ class WorkerRuntime(Protocol):
     # --- the end ---
 
     def set_output_file(self, weights: FinalFile) -> None:
-        """Registers the file for the trained weights (``--leave``), which the last worker saves when it ends.
+        """Registers the file for the trained weights (``--save-weights``), which the last worker saves when it ends.
 
         Calls ``weights.keep_buffers()`` when training ends, before the script's next batch; at once if training has
         already ended.

@@ -74,7 +74,7 @@ class WorkerParties(Extension):
         if missing is not None:
             raise UsageError(
                 f"the script called run.wrap, and never run.columns({missing!r}, ...)",
-                why=f"{missing} is a party of this run (--apart or --party)",
+                why=f"{missing} is a party of this run (--local-parties or --party)",
                 fix=f"{missing} = run.columns({missing!r}, ...) before run.wrap",
             )
         self._is_wrapped = True

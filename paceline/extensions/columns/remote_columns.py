@@ -104,7 +104,7 @@ class RemoteColumns(_RemoteModule):
             raise ConfigError(
                 "a copy of the model was called, but another process has some of its parameters",
                 why="that process has only the parameters of the original model",
-                fix="run without --apart to use averaged or copied models",
+                fix="run without --local-parties to use averaged or copied models",
             )
         return self._party.party
 

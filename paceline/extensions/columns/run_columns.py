@@ -74,7 +74,9 @@ def take_part(forked: ForkArguments) -> None:
             return
         raise
     name = endpoints_in(forked.context.roles)[forked.context.rank].name
-    raise UsageError(f"the script has no run.columns({name!r}, ...)", why=f"{name} is a party of this run (--apart)")
+    raise UsageError(
+        f"the script has no run.columns({name!r}, ...)", why=f"{name} is a party of this run (--local-parties)"
+    )
 
 
 @dataclass(frozen=True)

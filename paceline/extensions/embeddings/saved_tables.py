@@ -1,4 +1,4 @@
-"""Reads the tables in a run's checkpoint, for ``paceline rows``.
+"""Reads the tables in a run's checkpoint, for ``paceline embeddings``.
 
 Table number T of server S is the file ``rows-T-S.safetensors``, with the tensors ``head`` and ``records``. The document
 ``rows`` has the names of the tables' parameters and the number of servers.

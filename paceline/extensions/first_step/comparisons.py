@@ -49,7 +49,7 @@ def _select_checks(
     if not isinstance(runtime, LocalRuntime) or job.stages > 1 or job.parties:
         if worker.rank == 0:
             why = "worker 0 is not on the coordinator's machine"
-            why = "the run has --layout" if job.stages > 1 else "the run has --apart" if job.parties else why
+            why = "the run has --layout" if job.stages > 1 else "the run has --local-parties" if job.parties else why
             worker.before_first_step = partial(tell_not_compared, worker, why, tell)
         return []
     first = FirstStep(worker, models, tell) if worker.rank == 0 else None

@@ -1,4 +1,4 @@
-"""Writes the trained weights to the file that ``--leave`` names, for a remote worker that ends last."""
+"""Writes the trained weights to the file that ``--save-weights`` names, for a remote worker that ends last."""
 
 from __future__ import annotations
 

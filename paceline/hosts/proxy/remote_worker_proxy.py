@@ -148,11 +148,11 @@ def _await_worker(context: Context, inbox: TensorInbox, endpoint: ProxyEndpoints
                 raise NotBack(
                     f"{name} did not reconnect within {limit_s:g} s",
                     why="the worker's process was not restarted, or it cannot reach this machine",
-                    fix="restart it; a larger --return-timeout (PACELINE_RETURN_TIMEOUT) waits longer",
+                    fix="restart it; a larger --reconnect-timeout (PACELINE_RECONNECT_TIMEOUT) waits longer",
                 )
             elif comes_again and not is_told and time.monotonic() > began_s + _SOON_S:
                 until = time.strftime("%H:%M:%S", time.localtime(time.time() + limit_s - _SOON_S))
-                text = f"waiting for {name} to start again, until {until} (--return-timeout {limit_s:g})"
+                text = f"waiting for {name} to start again, until {until} (--reconnect-timeout {limit_s:g})"
                 context.channel.send(messages.UserNotice(text))
                 is_told = True
             elif not comes_again and endpoint.come_s and time.monotonic() > began_s + endpoint.come_s:

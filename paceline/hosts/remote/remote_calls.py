@@ -57,7 +57,7 @@ class RpcClient:
         # the coordinator's optimizer steps, to be repeated on this host once the pending call returns
         self._undecided: list[mirror_messages.CommitStep] = []
         self._fill: Callable[[], Any] = lambda: None  # sends the initial values of new tensors if the proxy asks
-        # describes the file for the trained weights; None without ``--leave``
+        # describes the file for the trained weights; None without ``--save-weights``
         self._final_file: FinalFile | None = None
         self.dist_optimizers: list[RemoteOptimizer] = []
         self._buffers: list[Sequence[tuple[str, torch.Tensor]]] = []

@@ -1,4 +1,5 @@
-"""Sends the proxy the tensors that it needs to save the trained model (``--leave``), if this worker ends last."""
+"""Sends the proxy the tensors that it needs to save the trained model (``--save-weights``), if this worker ends
+last."""
 
 from __future__ import annotations
 

@@ -82,7 +82,7 @@ class GetCallSite(RemoteMessage, frozen=True, tag=56):
 
 
 class Final(RemoteMessage, frozen=True, tag=98):
-    """Asks a worker for the final weights, for the file of ``--leave``. Answer: Shown, with ``FinalWeights``."""
+    """Asks a worker for the final weights, for the file of ``--save-weights``. Answer: Shown, with ``FinalWeights``."""
 
 
 class KeepServedRows(RemoteMessage, frozen=True, tag=99):

@@ -90,7 +90,7 @@ class Coordination:
                 raise HostError(what, fix="to join it again later: paceline attach") from None
             if isinstance(error, NotBack):
                 error.why = agents.refusal or error.why
-                error.fix = "check that machine; --return-timeout S waits longer for it"
+                error.fix = "check that machine; --reconnect-timeout S waits longer for it"
                 if order.fewest > 1:
                     error.fix += f", --min-workers {order.fewest - 1} trains on without it"
             raise

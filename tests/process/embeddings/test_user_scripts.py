@@ -29,8 +29,8 @@ def test_rows_that_are_loaded_by_id_train_as_in_one_process(runner: Runner) -> N
 
 
 def test_a_run_begins_with_the_rows_that_another_has_left(runner: Runner) -> None:
-    left = runner.paceline("run", "--workers", "2", "--leave", "last.safetensors", HABITS)
-    begin = "run", "--workers", "2", "--begin-with", "last.safetensors", HABITS
+    left = runner.paceline("run", "--workers", "2", "--save-weights", "last.safetensors", HABITS)
+    begin = "run", "--workers", "2", "--init-weights", "last.safetensors", HABITS
     assert result(runner.paceline(*begin, "untrained")) == result(left)
     assert "worker 1 has other rows in films.weight than worker 0" in runner.paceline(*begin, "frozen").error
 

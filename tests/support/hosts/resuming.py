@@ -14,7 +14,7 @@ def is_resumed_to_the_bit(runner: Runner, script: str, start: Callable[..., list
     """From the second of the checkpoints made every so many steps. ``start(name, **variables)``: workers, by rank."""
     standing.prepare(runner, [])
     runner.write("train.py", script)
-    whole = _ended(start("train.py", PACELINE_CHECKPOINT_EVERY=str(every), PACELINE_KEEP="9"))
+    whole = _ended(start("train.py", PACELINE_CHECKPOINT_EVERY=str(every), PACELINE_KEEP_CHECKPOINTS="9"))
     expected = numbers(whole)
     (whole.directory / "numbers.json").unlink()
     for late in sorted((whole.directory / "checkpoints").iterdir())[2:]:

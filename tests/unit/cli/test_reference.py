@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from paceline import errors, events
-from paceline.cli.parsing.command_line import ALIASES
+from paceline.cli.parsing.command_line import ALIASES, FORMER_FLAGS
 from paceline.cli.parsing.command_table import COMMANDS
 from paceline.cli.parsing.options import JOB_OPTIONS, descriptions, flag_and_value, variable
 from tests.support.paths import ROOT
@@ -42,7 +42,7 @@ def test_options_of_a_run_have_their_variable_and_config_key() -> None:
 
 def test_other_names_of_options_and_exit_codes_have_their_rows() -> None:
     codes = re.findall(r"^\W*(\w+) +(\d+) +(.+)$", errors.__doc__ or "", re.MULTILINE)
-    assert {(f"`{theirs}`", f"`{ours}`") for theirs, ours in ALIASES.items()} - {*ROWS} == set()
+    assert {(f"`{theirs}`", f"`{ours}`") for theirs, ours in (ALIASES | FORMER_FLAGS).items()} - {*ROWS} == set()
     assert [row for code in codes if (row := "| {1} | {2} | `{0}` |".format(*code)) not in PAGE] == []
 
 

@@ -26,14 +26,15 @@ class Scaling(dict[str, list[Any]]):
 
     A dictionary by column name. A column of numbers has [mean, standard deviation, whether an extra input marks missing
     values]; any other column has its list of categories. The scaling is saved with the weights, in checkpoints and by
-    ``--leave``. A run that begins with saved weights uses their scaling. A script can also save the scaling as JSON.
+    ``--save-weights``. A run that begins with saved weights uses their scaling. A script can also save the scaling as
+    JSON.
     """
 
     @classmethod
     def load(cls, path: str | PathLike[str], *names: str) -> Scaling:
-        """Reads the scaling from a weights file that ``paceline run --leave`` has saved, for scripts that use the
-        weights outside a run. If the file has several scalings, ``names`` selects the one with these columns. Raises
-        ConfigError."""
+        """Reads the scaling from a weights file that ``paceline run --save-weights`` has saved, for scripts that use
+        the weights outside a run. If the file has several scalings, ``names`` selects the one with these columns.
+        Raises ConfigError."""
         try:
             there = [one for scalings in read_scalings(Path(path)).values() for one in scalings]
         except (OSError, safetensors.InvalidFileError) as error:

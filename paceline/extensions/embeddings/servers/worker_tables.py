@@ -313,7 +313,7 @@ def check_job(job: Job) -> None:
         f"--pace {job.pace}": not job.pace.sends_gradients,
         "--batches-per-step": job.batches_per_step,
         "--layout": job.stages > 1,
-        "--apart and --party": job.parties,
+        "--local-parties and --party": job.parties,
         "--staleness-damping": job.staleness_damping,
         "--compensate": job.compensate,
     }

@@ -29,7 +29,7 @@ def train(message: Message, context: Context) -> Message:
     settings = context.run_config
     with tempfile.TemporaryDirectory() as directory:
         leave = Path(directory, "leave.safetensors")
-        done = begin_with(message, context, directory, [f"--leave={leave}", f"--epochs={settings['epochs']}"])
+        done = begin_with(message, context, directory, [f"--save-weights={leave}", f"--epochs={settings['epochs']}"])
         left = load_file(leave)
     if float(settings["clipping-norm"]) > 0:
         metrics = {"num-examples": 1}  # hides the true sample count, to which Flower adds no privacy noise
@@ -57,7 +57,7 @@ def begin_with(message: Message, context: Context, directory: str, options: list
     """Runs the script, starting with the server's weights. Returns the run's summary."""
     begin, came = Path(directory, "begin.safetensors"), message.content["arrays"].to_torch_state_dict()
     save_file({name: tensor.contiguous() for name, tensor in came.items()}, begin)
-    options = [f"--begin-with={begin}", f"--run-dir={directory}", *options]
+    options = [f"--init-weights={begin}", f"--run-dir={directory}", *options]
     options += shlex.split(str(context.run_config["options"]))
     return run_script(options, context.run_config, environment(context, message.content["config"]))
 

@@ -66,7 +66,9 @@ def first_weights(settings: dict[str, Any]) -> dict[str, Any]:
         return dict(load_file(str(settings["begin-with"])))
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "first.safetensors")
-        run_script(settings, [f"--leave={path}", f"--run-dir={directory}"], {"PARTITIONS": str(settings["clients"])})
+        run_script(
+            settings, [f"--save-weights={path}", f"--run-dir={directory}"], {"PARTITIONS": str(settings["clients"])}
+        )
         return dict(load_file(path))
 
 
@@ -75,7 +77,7 @@ def evaluate(settings: dict[str, Any], arrays: ArrayRecord, number: int) -> Metr
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "begin.safetensors")
         save(arrays, arrays, path)
-        done = run_script(settings, [f"--begin-with={path}", f"--run-dir={directory}"], {"ROUND": str(number)})
+        done = run_script(settings, [f"--init-weights={path}", f"--run-dir={directory}"], {"ROUND": str(number)})
     logged = done["values"] | ({} if done["loss"] is None else {"loss": done["loss"]})
     return MetricRecord({name: math.nan if value is None else value for name, value in logged.items()})
 
@@ -94,7 +96,8 @@ def run_script(settings: dict[str, Any], options: list[str], variables: dict[str
     if done.returncode:
         raise RuntimeError(
             "the script does not run on the server, perhaps because its data is not here\n"
-            "fix: on a machine with the data: paceline run --workers 1 --steps 0 --leave first.safetensors train.py\n"
+            "fix: on a machine with the data: paceline run --workers 1 --steps 0 --save-weights first.safetensors "
+            "train.py\n"
             "     then copy the file here, name it in the setting begin-with, and set evaluate-on-server=false"
         )
     summary: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])

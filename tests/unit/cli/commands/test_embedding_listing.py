@@ -1,4 +1,4 @@
-"""``paceline rows`` lists and exports what the row servers have saved in a checkpoint."""
+"""``paceline embeddings`` lists and exports what the row servers have saved in a checkpoint."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def saved(run: Path, servers: int = 2, without: str = "") -> Any:
 
 def test_list_has_the_figures_of_the_tables(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
     users = saved(run).users.state_dict()
-    assert answer(["rows", "--json"]) == 0
+    assert answer(["embeddings", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     rows, occurrences = len(users["ids"]), int(users["count"].sum())
     assert (found["step"], [table["table"] for table in found["tables"]]) == (6, ["users", "films"])
@@ -74,7 +74,7 @@ def test_list_has_the_figures_of_the_tables(run: Path, capsys: pytest.CaptureFix
         "newest_steps": 0,
         "oldest_s": float(users["time"] - users["last_time"].min()),
     }
-    assert answer(["rows", "clicks", "users"]) == 0
+    assert answer(["embeddings", "clicks", "users"]) == 0
     cells = capsys.readouterr().out.splitlines()[-1].split()
     assert cells[:3] + cells[-4:] == ["users", str(rows), "3", str(occurrences), "0", "to", "5"]
 
@@ -83,29 +83,29 @@ def test_list_has_the_figures_of_the_tables(run: Path, capsys: pytest.CaptureFix
 @pytest.mark.parametrize("servers", [1, 3])
 def test_exports_answer_as_the_trained_model(run: Path, servers: int) -> None:
     model = saved(run, servers)
-    assert answer(["rows", "--output", "model.safetensors"]) == 0
+    assert answer(["embeddings", "--output", "model.safetensors"]) == 0
     assert torch.equal(paceline.open_model(Clicks(), "model.safetensors")(IDS), model(IDS))
-    assert answer(["rows", "clicks", "films.weight", "--output", "films.safetensors", "--json"]) == 0
+    assert answer(["embeddings", "clicks", "films.weight", "--output", "films.safetensors", "--json"]) == 0
     films = paceline.EmbeddingBag.open("films.safetensors", mode="max")
     assert torch.equal(films(IDS[:, None]), model.films(IDS[:, None]))
 
 
 def test_errors_say_what_to_do(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
     def error(*words: str) -> str:
-        assert answer(["rows", *words]) != 0
+        assert answer(["embeddings", *words]) != 0
         return capsys.readouterr().err
 
-    assert "unless --keep or --checkpoint-every is given\nfix:   call table.export(path)" in error()
+    assert "unless --keep-checkpoints or --checkpoint-every is given\nfix:   call table.export(path)" in error()
     Checkpoints(run).write(1, {"model": {}}, {})
     assert "has no paceline.Embedding" in error()
     saved(run)
-    assert "fix:   paceline rows clicks users\n" in error("clicks", "user")
+    assert "fix:   paceline embeddings clicks users\n" in error("clicks", "user")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("without", ["rows-1-1", "films.rare"])
 def test_incomplete_checkpoint_is_not_exported(run: Path, without: str, capsys: pytest.CaptureFixture[str]) -> None:
     saved(run, without=without)
-    assert answer(["rows", "--output", "out/model.safetensors"]) == 3
+    assert answer(["embeddings", "--output", "out/model.safetensors"]) == 3
     assert without in capsys.readouterr().err
     assert not list(Path().glob("out/*"))

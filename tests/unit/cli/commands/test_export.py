@@ -266,7 +266,7 @@ def test_flower_app_has_the_script_and_how_to_run_it(folder: Path) -> None:
     (folder / "train.py").write_text("import paceline\n")
     line = (
         "export flower --clients 3 --clients-at-least 2 --rounds 5 --workers 2 --pace local:16 --epochs 2 "
-        "--leave last.safetensors train.py"
+        "--save-weights last.safetensors train.py"
     )
     assert answer([*line.split(), "--name", "two 'words'"]) == 0
     app = folder / "train-flower"

@@ -116,7 +116,7 @@ def test_a_run_that_is_done_and_has_no_checkpoint_is_told_so(folder: Path) -> No
     with pytest.raises(UsageError) as caught:
         resume_run([name], {"run_dir": str(folder)}, lambda *_, **__: pytest.fail("it was started"))
     assert caught.value.what == f"run '{name}' is done and has no checkpoint to continue from"
-    assert caught.value.fix == f"paceline run --keep 1 --config {folder / name}/config.toml"
+    assert caught.value.fix == f"paceline run --keep-checkpoints 1 --config {folder / name}/config.toml"
     summary = {"type": "summary", **info, "steps": 90, "samples": 1, "seconds": 2.0, "samples_per_s": 1.0, "loss": 0.1}
     (folder / name / "summary.json").write_text(json.dumps(summary | {"waiting": 0.0, "bytes_sent": 0}))
     with pytest.raises(UsageError) as caught:

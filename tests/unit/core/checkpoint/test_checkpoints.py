@@ -763,7 +763,7 @@ def test_a_file_size_limit_is_reported_and_leaks_no_descriptor(tmp_path: Path, l
     words = f"the checkpoint of step 2 could not be written to {store.directory}: File too large; it needs 4.0 MB, and "
     assert caught.value.what.startswith(words)
     assert caught.value.what.endswith(" MB are free")
-    assert "--keep 1" in caught.value.fix
+    assert "--keep-checkpoints 1" in caught.value.fix
     assert "--run-dir" in caught.value.fix
     assert held(store) == ["step-00000001"]
     assert store.load().step == 1

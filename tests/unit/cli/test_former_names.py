@@ -1,0 +1,45 @@
+"""Options and commands that were renamed work under both names, wherever they can be given."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from paceline import Job, config_file
+from paceline.cli.parsing.command_line import parse
+from paceline.cli.parsing.options import notes_of_variables, resolve
+
+OPTIONS = [
+    ("begin_with", "init_weights", "first.safetensors"),
+    ("leave", "save_weights", "last.safetensors"),
+    ("apart", "local_parties", "weather"),
+    ("return_timeout", "reconnect_timeout", 7.5),
+    ("keep", "keep_checkpoints", 5),
+]
+
+
+@pytest.mark.parametrize(("former", "current", "value"), OPTIONS)
+def test_both_names_give_same_job(former: str, current: str, value: object, tmp_path: Path) -> None:
+    expected = Job(name="train", **{former: value})
+    assert getattr(expected, former) == getattr(expected, current) == value
+    assert f"\n{former} = " in config_file.dump(expected, "train.py", ())
+    for name in (former, current):
+        flags = parse(["run", "--" + name.replace("_", "-"), str(value), "train.py"])[2]
+        variables = {"PACELINE_" + name.upper(): str(value)}
+        (tmp_path / "config.toml").write_text(f"{name} = {value!r}")
+        assert resolve(flags, {}).job("train") == expected
+        assert resolve({}, variables).job("train") == expected
+        assert notes_of_variables(variables) == []
+        assert resolve({}, {}, str(tmp_path / "config.toml")).job("train") == expected
+        assert replace(Job(name="train"), **{name: value}) == expected
+
+
+def test_only_former_timeout_flag_is_taken_from_behind_script(tmp_path: Path) -> None:
+    script = tmp_path / "train.py"
+    script.write_text("")
+    assert parse(["run", str(script), "--return-timeout", "5"]) == ("run", [str(script)], {"return_timeout": "5"})
+    assert parse(["run", str(script), "--reconnect-timeout", "5"])[2] == {}
+
+
+def test_rows_is_embeddings() -> None:
+    assert parse(["rows", "clicks", "--json"]) == ("embeddings", ["clicks"], {"json": True})
