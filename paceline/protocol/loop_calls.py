@@ -1,6 +1,6 @@
 """The calls by which a worker reports its script's progress through wrapped loaders, and learns what to read next.
 
-``ScriptLoops`` calls ``EpochTracker``; both are in ``engine/epochs/``. On the coordinator's machine these are calls of
+``ScriptLoops`` calls ``EpochTracker``; both are in ``core/epochs/``. On the coordinator's machine these are calls of
 Python methods, for workers on other machines they are messages (``protocol/hosts/rpc_methods.py``). Loaders are
 numbered from 0.
 """

@@ -12,7 +12,6 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import IO, Any
 
 import msgspec
@@ -22,6 +21,7 @@ from paceline.errors import ConfigError
 from paceline.network.job_key import FILE_VARIABLE, KEY_BYTES, VARIABLE
 from paceline.network.listener import hold
 from paceline.starters.ssh.ssh_hosts import in_any_shell
+from paceline.system.spawn import python_command
 
 
 def hold_ports(host: str, job: Job) -> list[socket.socket]:
@@ -101,9 +101,7 @@ def start_process(
     ``over``: an ssh command prefix, to start the process on another host. ``python``: the command that starts Python.
     ``options``: arguments for Popen.
     """
-    root = str(Path(__file__).resolve().parents[2])
-    code = f"import sys; sys.path.append({root!r}); from {module} import main; main{arguments}"
-    command = [*python, "-P", "-c", code]
+    command = python_command(module, "main", *arguments, python=python)
     process = subprocess.Popen([*over, in_any_shell(*command)] if over else command, stdin=subprocess.PIPE, **options)
     assert process.stdin is not None
     # An order with the user's files does not fit into the pipe, and the process may read it only a minute later.

@@ -20,7 +20,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-import paceline
 from paceline.cli.commands.demo_kill import DemoKiller
 from paceline.cli.commands.dry_run import dry_run
 from paceline.cli.commands.run import Engine, ResultExtras, measure, require_local, train
@@ -39,6 +38,7 @@ from paceline.paces import Sync
 from paceline.run.local_launch import run_here
 from paceline.system.machine_limits import usable_cores
 from paceline.system.machine_load import Usage, used_by_others
+from paceline.system.spawn import PACKAGE_DIRECTORY
 
 APART = "weather,airport"
 WORKERS = {"text": 2, "linear": 2, "digits": 2, "columns": 1}
@@ -78,9 +78,7 @@ def example(name: str) -> Path:
         raise UsageError(f"unknown demo {name!r}", why=f"the demos are {', '.join(WORKERS)}", meant=meant)
     script = f"{SCRIPTS.get(name, name)}.py"
     if (path := example_file(script)) is None:
-        raise HostError(
-            f"demo {name} is not installed", why=f"{Path(paceline.__file__).parent} lacks examples/{script}"
-        )
+        raise HostError(f"demo {name} is not installed", why=f"{PACKAGE_DIRECTORY} lacks examples/{script}")
     if name == "digits" and importlib.util.find_spec("sklearn") is None:
         raise HostError("demo digits needs scikit-learn for its data", fix="pip install scikit-learn")
     return path

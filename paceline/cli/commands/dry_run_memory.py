@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -19,20 +18,19 @@ from paceline.core.process.process_config import ProcessConfig, encode_job
 from paceline.core.process.sandboxed_run import trial
 from paceline.extensions.layouts.layout_memory import Planned, total_bytes
 from paceline.system.machine_limits import available_bytes
+from paceline.system.spawn import python_command
 
 LIMIT_S = 120.0
-_START = "import sys; sys.path.append({root!r}); from paceline.run.memory_dry_run import main; main({pid})"
 _PARTS = ("parameters", "gradients", "optimizer", "activations", "program")
 
 
 def plan(job: Job, program: Script, limit_s: float = LIMIT_S) -> Planned:
     """Estimates the memory: runs the script up to its first backward pass, with torch's fake tensors as parameters."""
-    root = str(Path(__file__).resolve().parents[3])
     with trial() as directory:
         setup = ProcessConfig(encode_job(job), str(directory), 1, str(program.path), program.args)
         try:
             done = subprocess.run(
-                [sys.executable, "-P", "-c", _START.format(root=root, pid=os.getpid())],
+                python_command("paceline.run.memory_dry_run", "main", os.getpid()),
                 input=msgspec.json.encode(setup),
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,

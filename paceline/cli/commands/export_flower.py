@@ -13,9 +13,10 @@ from paceline.cli.parsing.options import Flags, resolve, whole_number
 from paceline.cli.parsing.script import resolve_script
 from paceline.config import Job
 from paceline.errors import HostError, UsageError
+from paceline.system.spawn import PACKAGE_DIRECTORY
 
 _LONGEST_NAME = 32  # Flower refuses longer names of apps
-_TEMPLATES = Path(__file__).parents[2] / "extensions" / "federated" / "flower"
+_TEMPLATES = PACKAGE_DIRECTORY / "extensions" / "federated" / "flower"
 _SET_BY_APP = ("begin_with", "leave", "epochs", "steps", "run_dir")  # the Flower app sets these options itself
 
 

@@ -44,10 +44,10 @@ from paceline.protocol import messages
 from paceline.run_lock import locked
 from paceline.system import allocator, segment
 from paceline.system.machine_limits import usable_cores
+from paceline.system.spawn import python_command
 from paceline.system.system_calls import memfd_create
 
 _GRACE_S = 2.0  # how long the process that forks workers may take to exit
-_START = "import sys; sys.path.append({root!r}); from paceline.core.launcher.forkserver import main; main({fd}, {pid})"
 
 
 # Returns the functions that workers or servers run instead of the default ones. The ExitStack is closed after the run.
@@ -198,13 +198,12 @@ def hash_seed(job: Job, resume: LoadedCheckpoint | None) -> str:
 def _start_forkserver(threads: int, hash_seed: str) -> tuple[subprocess.Popen[bytes], Channel]:
     """Starts the process that forks workers, in a new session so that the terminal's Ctrl-C does not reach it."""
     mine, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-    root = str(Path(__file__).resolve().parents[3])
     variables = {"OMP_NUM_THREADS": str(threads), "OPENBLAS_NUM_THREADS": "1", "PYTHONHASHSEED": hash_seed}
     variables["OMP_PROC_BIND"] = "false"  # else libgomp ties the zygote to one core, which all workers would share
     variables |= allocator.settings(os.environ)
     with its:
         process = subprocess.Popen(
-            [sys.executable, "-P", "-c", _START.format(root=root, fd=its.fileno(), pid=os.getpid())],
+            python_command("paceline.core.launcher.forkserver", "main", its.fileno(), os.getpid()),
             pass_fds=(its.fileno(),),
             stdin=None if sys.__stdin__ is not None else subprocess.DEVNULL,
             start_new_session=True,

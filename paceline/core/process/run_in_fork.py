@@ -1,5 +1,7 @@
-"""Runs a function in a forked copy of this process, so that its side effects on attributes, buffers and RNG states do
-not reach this process."""
+"""Forks copies of this process, whose side effects on attributes, buffers and RNG states do not reach this process.
+
+The child either runs one function (``aside``, ``fork``), or continues the script (``forked``, ``fork_with_pipe``).
+"""
 
 from __future__ import annotations
 
@@ -7,24 +9,36 @@ import ctypes
 import os
 import random
 import re
+import shutil
 import signal
 import sys
+import tempfile
+import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from multiprocessing import Pipe
+from multiprocessing.connection import wait
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import NoReturn, Protocol, TypeVar
 
 import torch
 
 from paceline.core.memory.channel import Closed
 from paceline.core.process.loader_processes import end_with
 from paceline.errors import ConfigError
+from paceline.system.prctl import die_with
 from paceline.system.process_stats import activity
+from paceline.system.system_calls import memfd_create
 
 _PROC = Path("/proc")
 _LIBGOMP = re.compile(r"/.*/libgomp[-.].*so[.\d]*$", re.MULTILINE)  # finds libgomp's path in /proc/self/maps
 IDLE_S, LIMIT_S = 10.0, 600.0
+CRASHED = "a copy of the script was killed or crashed"  # the reason if a copy has given none
+_SCRIPT_IDLE_S, _LOOK_S = 2.0, 0.5
+_REASON_BYTES = 300
+_reason_file = -1  # in a copy and its own forks: where ``give_up`` writes
 
 T = TypeVar("T")
 
@@ -50,7 +64,7 @@ def aside(work: Callable[[], T], idle_s: float = IDLE_S) -> T:
     receiver, sender = Pipe(duplex=False)
 
     def answer() -> None:
-        Path("/proc/self/oom_score_adj").write_text("1000")  # if memory runs short, the kernel kills this process first
+        _raise_oom_score()
         null = os.open(os.devnull, os.O_WRONLY)  # hides what the script prints
         os.dup2(null, 1)
         os.dup2(null, 2)
@@ -64,18 +78,16 @@ def aside(work: Callable[[], T], idle_s: float = IDLE_S) -> T:
     pid = fork(answer)
     sender.close()
     try:
-        before, waited_s = activity(_PROC, pid), 0.0
+        timer, waited_s = _IdleTimer(pid), 0.0
         while not receiver.poll(idle_s):
-            now, waited_s = activity(_PROC, pid), waited_s + idle_s
-            if waited_s >= LIMIT_S or not now.was_active_since(before, idle_s):
+            waited_s += idle_s
+            if waited_s >= LIMIT_S or timer.advance(idle_s) >= idle_s:
                 raise CopyFailed(f"it waits for something, perhaps another thread; it was ended after {waited_s:g} s")
-            before = now
         result, error = receiver.recv()
     except EOFError:
         raise CopyFailed("it was killed, probably because memory ran out") from None
     finally:
-        os.kill(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
+        _kill_and_reap(pid)
         receiver.close()
     if error is not None:
         raise error
@@ -85,15 +97,12 @@ def aside(work: Callable[[], T], idle_s: float = IDLE_S) -> T:
 
 def fork(work: Callable[[], object]) -> int:
     """Forks a process that only runs ``work``, and returns its PID. The forked process ends with this process."""
-    threads, numbers, parent = threads_after_fork(), random.getstate(), os.getpid()
+    numbers = random.getstate()
     sys.stdout.flush()
     sys.stderr.flush()
-    if pid := os.fork():
+    if pid := _fork(end_with):
         return pid
     try:
-        end_with(parent)
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
-        torch.set_num_threads(threads)
         random.setstate(numbers)  # undoes the new seed that Python gives each forked process
         work()
     except Closed:
@@ -102,6 +111,124 @@ def fork(work: Callable[[], object]) -> int:
         traceback.print_exc()
     finally:
         os._exit(1)
+
+
+@dataclass(frozen=True)
+class ScriptFork:
+    """A fork of the worker, as seen by the parent or the child. ``pid``: the child's process ID, or 0 in the child.
+    ``pipe``: this process's end of the pipe from child to parent. ``directory``: where the child may write.
+    ``reason_file``: the file in which the child and its forks say why they have no result.
+    """
+
+    pid: int
+    pipe: int
+    directory: str
+    reason_file: int
+
+    def reason(self) -> str:
+        """Returns why a copy has last given up; "" if none has."""
+        return os.pread(self.reason_file, _REASON_BYTES, 0).decode(errors="replace").strip()
+
+    def answer(self, until_s: float) -> bytes | str:
+        """Waits until the forked process exits, and returns the bytes that it has sent. If the process stays idle, or
+        the deadline ``until_s`` passes, returns a string with the reason instead.
+        """
+        data, timer = b"", _IdleTimer(self.pid)
+        while time.monotonic() < until_s:
+            if wait([self.pipe], _LOOK_S):
+                if not (more := os.read(self.pipe, 1 << 16)):
+                    return data
+                data += more
+                continue
+            if timer.advance(_LOOK_S) >= _SCRIPT_IDLE_S:
+                return "the script waits for something, perhaps another thread"
+        return "it took too long"
+
+
+@contextmanager
+def forked() -> Iterator[ScriptFork]:
+    """Forks this process. When the parent leaves the ``with`` block, it kills the child and deletes the child's
+    temporary folder. Raises OSError if the folder or the process cannot be created.
+    """
+    global _reason_file
+    directory, reason_file = tempfile.mkdtemp(prefix="paceline-"), memfd_create("paceline-reason")
+    pid, pipe = fork_with_pipe()
+    if not pid:
+        _reason_file = reason_file
+        yield ScriptFork(pid, pipe, directory, reason_file)
+        return
+    try:
+        yield ScriptFork(pid, pipe, directory, reason_file)
+    finally:
+        _kill_and_reap(pid)
+        os.close(pipe)
+        os.close(reason_file)
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+def give_up(reason: str) -> NoReturn:
+    """Ends this copy of the worker, and leaves the reason for ``ScriptFork.reason``."""
+    try:
+        os.pwrite(_reason_file, reason.encode(errors="replace").ljust(_REASON_BYTES), 0)
+    finally:
+        os._exit(1)
+
+
+def fork_with_pipe() -> tuple[int, int]:
+    """Forks this process. Returns the PID, or 0 in the new process, and this process's end of a pipe between them."""
+    receiver, sender = os.pipe()
+    if pid := _fork(die_with):
+        os.close(sender)
+        return pid, receiver
+    try:
+        os.close(receiver)
+        _raise_oom_score()
+    except BaseException:  # noqa: BLE001  the copy must never act as the worker
+        os._exit(1)
+    return 0, sender
+
+
+def _fork(tie_to_parent: Callable[[int], None]) -> int:
+    """Forks a child that ignores Ctrl-C and can use torch's threads. Returns its PID, or 0 in the child.
+
+    ``tie_to_parent``: ``die_with`` ends the child with the calling thread, ``end_with`` with this process.
+    """
+    threads, parent = threads_after_fork(), os.getpid()
+    if pid := os.fork():
+        return pid
+    try:
+        tie_to_parent(parent)
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        torch.set_num_threads(threads)
+    except BaseException:  # noqa: BLE001  the child must never act as its parent
+        try:
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+    return 0
+
+
+def _raise_oom_score() -> None:
+    """Makes the kernel kill this process first if memory runs short."""
+    (_PROC / "self/oom_score_adj").write_text("1000")
+
+
+def _kill_and_reap(pid: int) -> None:
+    os.kill(pid, signal.SIGKILL)
+    os.waitpid(pid, 0)
+
+
+class _IdleTimer:
+    """Measures how long a process has been idle without a break."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid, self._activity, self._idle_s = pid, activity(_PROC, pid), 0.0
+
+    def advance(self, interval_s: float) -> float:
+        """Returns the idle time in seconds. ``interval_s``: the time since the previous call."""
+        previous, self._activity = self._activity, activity(_PROC, self._pid)
+        self._idle_s = 0.0 if self._activity.was_active_since(previous, interval_s) else self._idle_s + interval_s
+        return self._idle_s
 
 
 def threads_after_fork() -> int:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 import os
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
@@ -19,6 +18,7 @@ from pathlib import Path
 
 from paceline.errors import HostError
 from paceline.system.filesystem_sandbox import copy, cover_all, write_only_in
+from paceline.system.spawn import python_command
 
 OVERLAY, COPY = "overlay", "copy"
 _SENT = "known trackers are off, but what else the script sends to other machines is sent"
@@ -41,7 +41,6 @@ _TRACKERS: dict[str, str | None] = {
     "TRACKIO_BUCKET_ID": None,
 }
 _TRIAL = "_PACELINE_TRIAL"  # environment variable, set during a trial: "overlay:FOLDER" or "copy:FOLDER"
-_START = "import sys; sys.path.append({root!r}); from paceline.core.process.sandboxed_run import enter; enter()"
 # Variables that name cache folders. These stay writable, since libraries create lock files even to read a cache.
 _CACHES = ("XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME")
 
@@ -64,7 +63,7 @@ def what_a_trial_changes() -> str:
 @cache
 def _view() -> str:
     """Returns OVERLAY or COPY, the first that works on this machine. Raises HostError if neither works."""
-    command = [sys.executable, "-P", "-c", _START.format(root=str(Path(__file__).resolve().parents[3]))]
+    command = python_command(__name__, "enter")
     for kind in (OVERLAY, COPY):
         with _trial(kind):
             ended = subprocess.run(command, capture_output=True, text=True, check=False)

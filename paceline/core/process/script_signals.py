@@ -10,19 +10,19 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from pathlib import Path
 from types import FrameType
 from typing import Any
+
+from paceline.system.spawn import PACKAGE_DIRECTORY
 
 # Signals that SLURM can send shortly before it kills a job. Windows has neither.
 SENT_BEFORE_THE_END = (signal.SIGUSR1, signal.SIGUSR2) if hasattr(signal, "SIGUSR1") else ()
 
 _ALONE_S = 3.0  # seconds to wait after a SIGTERM to see if the whole run is stopping; if not, the worker exits
 
-_PACKAGE = Path(__file__).parents[2]
 # Folders of paceline whose code calls the user's script. If any other paceline file is on the call stack, an optimizer
 # step may be in progress.
-_CALLERS = (str(_PACKAGE / "engine" / "launcher"), str(_PACKAGE / "engine" / "process"), str(_PACKAGE / "examples"))
+_CALLERS = tuple(str(PACKAGE_DIRECTORY / name) for name in ("core/launcher", "core/process", "examples"))
 _handlers: dict[int, Callable[[int, FrameType | None], Any]] = {}  # signal -> handler of the script
 _late: list[int] = []  # signals that arrived during a step
 
@@ -83,7 +83,7 @@ def _come(number: int, frame: FrameType | None) -> None:
     above = frame
     while above is not None:
         file = above.f_code.co_filename
-        if file.startswith(str(_PACKAGE)) and not file.startswith(_CALLERS):
+        if file.startswith(str(PACKAGE_DIRECTORY)) and not file.startswith(_CALLERS):
             _late.append(number)
             return
         above = above.f_back

@@ -10,7 +10,9 @@ from pathlib import Path
 from traceback import TracebackException
 from types import FunctionType
 
-_PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
+from paceline.system.spawn import PACKAGE_DIRECTORY
+
+_PACKAGE = f"{PACKAGE_DIRECTORY}{os.sep}"
 _EXAMPLES = f"{_PACKAGE}examples{os.sep}"
 _LIBRARY = f"{Path(os.__file__).parent}{os.sep}"
 

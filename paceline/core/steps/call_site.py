@@ -14,10 +14,10 @@ import torch
 
 from paceline.core.process.context import Context
 from paceline.protocol import messages
+from paceline.system.spawn import PACKAGE_DIRECTORY
 
-_PACKAGE = Path(__file__).parents[2]
-_NOT_SCRIPTS = (str(_PACKAGE), str(Path(torch.__file__).parent), "<frozen")
-_EXAMPLES = str(_PACKAGE / "examples")  # these files are scripts, although they lie in the package
+_NOT_SCRIPTS = (str(PACKAGE_DIRECTORY), str(Path(torch.__file__).parent), "<frozen")
+_EXAMPLES = str(PACKAGE_DIRECTORY / "examples")  # these files are scripts, although they lie in the package
 _FRAMES = 4  # stack frames hashed to identify a call site; several, so that callers of one helper function differ
 # Paceline function -> its name in messages to the user.
 _CALLS = {"step": "optimizer.step", "one_pass": "the end of the epoch"}
@@ -49,7 +49,7 @@ def _calls() -> tuple[str, tuple[tuple[str, int], ...]]:
             lines.append((file, frame.f_lineno))
         elif lines:
             break
-        elif file.startswith(str(_PACKAGE)):
+        elif file.startswith(str(PACKAGE_DIRECTORY)):
             called = frame.f_code.co_qualname
         frame = frame.f_back
     return called, tuple(lines)

@@ -30,8 +30,8 @@ from paceline.core.data.loader_iterator import LeaseCalls, LoaderCalls, WorkerLo
 from paceline.core.memory.batch_bytes import decode, encode
 from paceline.core.memory.run_state import Aborted
 from paceline.errors import ConfigError
+from paceline.system.socket_frames import receive_frame, send_frame
 
-_LENGTH = struct.Struct("<Q")
 _PEER = struct.Struct("3i")
 _PATIENCE_S = 60.0  # how long worker 0 waits for the other workers to connect
 
@@ -79,7 +79,7 @@ class Reader:
         for _ in leases:
             connection, _ = self._listener.accept()
             _, user, _ = _PEER.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
-            rank = int.from_bytes(_exactly(connection, 4), "little")
+            rank = int.from_bytes(connection.recv(4, socket.MSG_WAITALL), "little")
             assert user == os.getuid(), "another user asks for batches"
             assert rank in leases, "batches are asked for by no worker"
             args = (connection, rank, leases[rank])
@@ -195,9 +195,8 @@ class ServedBatches(WorkerLoader):
 
 def _send(connection: socket.socket, data: bytes) -> bool:
     try:
-        connection.sendall(_LENGTH.pack(len(data)))
-        connection.sendall(data)
-    except (BrokenPipeError, ConnectionResetError):
+        send_frame(connection, data)
+    except ConnectionError:
         return False
     return True
 
@@ -205,18 +204,6 @@ def _send(connection: socket.socket, data: bytes) -> bool:
 def _receive(connection: socket.socket) -> bytearray | None:
     """Returns a message, or None if the connection was closed."""
     try:
-        head = _exactly(connection, _LENGTH.size)
-        return _exactly(connection, _LENGTH.unpack(head)[0]) if len(head) == _LENGTH.size else None
-    except ConnectionResetError:
+        return receive_frame(connection)
+    except ConnectionError:
         return None
-
-
-def _exactly(connection: socket.socket, count: int) -> bytearray:
-    data = bytearray(count)
-    view, place = memoryview(data), 0
-    while place < count:
-        got = connection.recv_into(view[place:])
-        if not got:
-            return bytearray()
-        place += got
-    return data

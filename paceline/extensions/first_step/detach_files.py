@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 
 from torch.utils.data import _utils
 
-from paceline.core.process.forks import ScriptFork, give_up
+from paceline.core.process.run_in_fork import ScriptFork, give_up
 from paceline.extensions.first_step.inherited import descriptors, is_file, reopen_files, unshare_mappings
 from paceline.system.filesystem_sandbox import cover_all, forbid_tcp, write_only_in
 

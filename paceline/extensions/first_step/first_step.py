@@ -27,7 +27,7 @@ from torch import nn
 
 from paceline.core.advice.not_compared import not_compared
 from paceline.core.data.batch_sharder import BatchSharder
-from paceline.core.process.forks import CRASHED, ScriptFork, fork, forked, give_up
+from paceline.core.process.run_in_fork import CRASHED, ScriptFork, fork_with_pipe, forked, give_up
 from paceline.core.steps.worker_progress import Progress
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
@@ -409,7 +409,7 @@ def _run(part: BatchPart, *, still: bool = False, later: BatchPart | None = None
     """Forks a copy of this process in which the script continues with ``part`` of its batch. Returns the gradients that
     the copy has computed, or None if it took no optimizer step. Raises _CopyStarted in the copy.
     """
-    pid, pipe = fork()
+    pid, pipe = fork_with_pipe()
     if not pid:
         reopen_files()  # each copy reads from the same positions
         raise _CopyStarted(part, still, pipe, later)

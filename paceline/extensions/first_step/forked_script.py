@@ -29,7 +29,7 @@ from paceline.core.params.flat_layout import is_window
 from paceline.core.params.sparse_gradients import parameters_with_rows
 from paceline.core.process import lazy_dynamo
 from paceline.core.process.constant_rng import SteadyRandom
-from paceline.core.process.forks import give_up
+from paceline.core.process.run_in_fork import give_up
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.core.worker.worker import Worker

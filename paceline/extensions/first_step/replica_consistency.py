@@ -22,7 +22,7 @@ from torch import nn
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.fingerprint import fingerprint_of_batch
 from paceline.core.data.seeds import seed_all
-from paceline.core.process.forks import CRASHED, ScriptFork, forked
+from paceline.core.process.run_in_fork import CRASHED, ScriptFork, forked
 from paceline.core.variables.attributes import attributes_of
 from paceline.core.variables.frames import running_scopes
 from paceline.core.worker.local_runtime import LocalRuntime

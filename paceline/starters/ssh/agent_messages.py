@@ -17,6 +17,7 @@ from paceline.protocol.hosts.leader_election import Term
 from paceline.protocol.messages import Number
 from paceline.run_lock import ORDER, agent_directory
 from paceline.starters.ray.ray_actors import ActorTask
+from paceline.system.socket_frames import receive_frame, send_frame
 
 Address = tuple[str, int]
 NOT_REACHED = -1000  # in place of an exit code: the worker was not started, since its machine does not answer
@@ -149,13 +150,14 @@ class AgentChannel:
     def send(self, message: Local) -> None:
         """Sends a message, or does nothing if the other process has ended. Any thread may call this."""
         with self._lock, suppress(OSError):
-            self._sock.sendall(msgspec.json.encode(message) + b"\n")
+            send_frame(self._sock, msgspec.json.encode(message))
 
     def __iter__(self) -> Iterator[Local]:
         """Yields messages until either side has ended. Then closes the socket."""
         decoder = msgspec.json.Decoder(Local)
-        with self._sock, suppress(OSError, msgspec.DecodeError), self._sock.makefile("rb") as lines:
-            yield from map(decoder.decode, lines)
+        with self._sock, suppress(OSError, msgspec.DecodeError):
+            while True:
+                yield decoder.decode(receive_frame(self._sock))
 
     def hang_up(self) -> None:
         with suppress(OSError):

@@ -20,6 +20,7 @@ from paceline.starters.ssh.file_sync import Copied, Copies, Project
 from paceline.starters.ssh.file_sync_manifest import DATA_BYTES, environment, imported_packages
 from paceline.starters.ssh.file_sync_progress import CopyProgress
 from paceline.starters.ssh.ssh_hosts import SSH, HostReport
+from paceline.system.spawn import IMPORT_ROOT
 
 _COMPILED = ("torch", "numpy", "cryptography.x509")  # dependencies whose wheels may need a newer glibc than Python
 _REPORTS_S = 60.0  # time limit for a host's report
@@ -65,8 +66,7 @@ class Needs:
 
     @property
     def told(self) -> tuple[str, list[str], list[str], str, int]:
-        root = str(Path(__file__).resolve().parents[3])
-        return root, list(self.files), [os.getcwd(), *self.data], self.address, self.port
+        return IMPORT_ROOT, list(self.files), [os.getcwd(), *self.data], self.address, self.port
 
 
 def find_places(

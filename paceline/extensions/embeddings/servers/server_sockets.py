@@ -17,12 +17,12 @@ from paceline.extensions.embeddings.servers.embedding_messages import RowAddress
 from paceline.network import tls
 from paceline.network.job_key import JobKey
 from paceline.system.map_via_proc import this_host
+from paceline.system.socket_frames import receive_frame, send_frame
 
 MAX_BYTES = 1 << 32  # maximum message size: enough for the gradient of eight million rows of 128 floats
 _HANDSHAKE_S = 10.0
 _SILENT_S = 20  # the other host counts as lost after this long without a TCP acknowledgement
-_JOINED_BYTES = 1 << 16  # a smaller message is sent together with its length prefix, in one system call
-_LENGTH, _CREDENTIALS = struct.Struct("<Q"), struct.Struct("3i")
+_CREDENTIALS = struct.Struct("3i")
 
 
 def listen(address: str) -> tuple[RowAddress, list[socket.socket]]:
@@ -78,29 +78,12 @@ def send_message(sock: socket.socket, data: bytes) -> None:
     """Sends a length-prefixed message. Raises OSError, or HostError if the message is too large."""
     if len(data) > MAX_BYTES:
         raise HostError(f"a batch has {len(data) >> 20:,} MB of rows for one server; at most {MAX_BYTES >> 20:,} MB")
-    if len(data) < _JOINED_BYTES:
-        sock.sendall(_LENGTH.pack(len(data)) + data)
-    else:
-        sock.sendall(_LENGTH.pack(len(data)))
-        sock.sendall(data)
+    send_frame(sock, data)
 
 
 def receive_message(sock: socket.socket) -> bytearray:
     """Blocks until a whole message has arrived. Raises OSError, also if the peer has closed the connection."""
-    (size_bytes,) = _LENGTH.unpack(_receive(sock, _LENGTH.size))
-    if size_bytes > MAX_BYTES:
-        raise ConnectionError(f"a message of {size_bytes} bytes was announced")
-    return _receive(sock, size_bytes)
-
-
-def _receive(sock: socket.socket, size_bytes: int) -> bytearray:
-    data = bytearray(size_bytes)
-    left = memoryview(data)
-    while left:
-        if not (count := sock.recv_into(left)):
-            raise ConnectionError("the connection was closed")
-        left = left[count:]
-    return data
+    return receive_frame(sock, MAX_BYTES)
 
 
 def _check_user(sock: socket.socket) -> None:

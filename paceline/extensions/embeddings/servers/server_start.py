@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import secrets
 import subprocess
-import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
@@ -25,6 +24,7 @@ from paceline.extensions.embeddings.servers import server_sockets, supervisor
 from paceline.extensions.embeddings.servers.embedding_messages import KeeperAddresses, RowAddress
 from paceline.network.job_key import KEY_BYTES
 from paceline.system.map_via_proc import this_host
+from paceline.system.spawn import python_command
 
 LOOK_S = 0.02
 _KEEPER_S = 120.0  # time limit for a worker on another host to publish the addresses of its row servers
@@ -88,10 +88,8 @@ def _start_keeper(run: RowCalls, place: int, plan: ServerPlan, name: str, addres
 
 
 def _spawn(descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
-    root = str(Path(__file__).resolve().parents[4])
-    code = f"import sys; sys.path.append({root!r}); from {supervisor.MODULE} import main; main()"
     return subprocess.Popen(
-        [sys.executable, "-P", "-c", code],
+        python_command(supervisor.MODULE, "main"),
         bufsize=0,
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
