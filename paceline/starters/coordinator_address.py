@@ -5,6 +5,7 @@ Does not import torch, which processes that only start a run do not need.
 
 from __future__ import annotations
 
+import os
 import secrets
 import socket
 import subprocess
@@ -20,7 +21,7 @@ from paceline.config import Job
 from paceline.errors import ConfigError
 from paceline.network.job_key import FILE_VARIABLE, KEY_BYTES, VARIABLE
 from paceline.network.listener import hold
-from paceline.starters.ssh.ssh_hosts import in_any_shell
+from paceline.starters.shell_quoting import in_any_shell
 from paceline.system.spawn import python_command
 
 
@@ -86,6 +87,15 @@ def is_insecure(environment: Mapping[str, str]) -> bool:
     if insecure and (environment.get(FILE_VARIABLE) or environment.get(VARIABLE)):
         raise ConfigError(f"{name} is set, and a job key too", fix=f"unset {name}, to encrypt connections with the key")
     return insecure
+
+
+def serve_store(host: str) -> Any:
+    """Serves a torch TCPStore, through which the run's processes find each other."""
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # else torch warns about IP addresses without a hostname
+    from torch.distributed import TCPStore  # type: ignore[attr-defined]
+
+    sock = hold(host)
+    return TCPStore(host, sock.getsockname()[1], is_master=True, wait_for_workers=False, master_listen_fd=sock.detach())
 
 
 def start_process(

@@ -31,8 +31,8 @@ from paceline.hosts.remote.adopted_worker import AdoptedWorker
 from paceline.hosts.remote.remote_worker import RemoteWorker
 from paceline.hosts.servers.remote_server import be_server
 from paceline.network.job_key import JobKey, job_key
+from paceline.starters.actor_task import ActorTask
 from paceline.starters.coordinator_address import address_towards
-from paceline.starters.ray.ray_actors import ActorTask
 from paceline.starters.remote_process import ExitHandler, meet
 from paceline.system.prctl import die_with, name_process
 

@@ -15,7 +15,7 @@ import threading
 import time
 import traceback
 from types import FrameType, TracebackType
-from typing import NoReturn
+from typing import NoReturn, Protocol
 
 from paceline.core.launcher.interrupts import Interrupts
 from paceline.core.memory.channel import Closed
@@ -36,7 +36,6 @@ from paceline.network.tensor_inbox import PATIENCE, tensor_link_settings
 from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.link_session import Peer
-from paceline.starters.torchrun.torchrun_coordinator import TorchrunCoordinator
 from paceline.system import allocator
 from paceline.system.signals import handle_signals
 
@@ -44,6 +43,16 @@ _CONNECT_S = 30.0
 _AGAIN_S = 0.1
 SEEN_S = 1.0  # seconds until the coordinator notices that a process on its own host has died
 SEEN_FROM_AFAR_S = PATIENCE.give_up_s + 1.5  # seconds until the coordinator notices a dead process on another host
+
+
+class CoordinatorHandle(Protocol):
+    """The coordinator's process, as seen by a rank that torchrun has started."""
+
+    def interrupt(self) -> None:
+        """Forwards a Ctrl-C to the coordinator, if it runs on this host."""
+
+    def wait(self) -> int:
+        """Waits until the run has ended, and returns its exit code. Returns 0 at once on other hosts."""
 
 
 def meet(
@@ -75,7 +84,7 @@ def meet(
             return worker
 
 
-def attend(coordinator: TorchrunCoordinator, *, forwards: bool, may_come_again: bool) -> NoReturn:
+def attend(coordinator: CoordinatorHandle, *, forwards: bool, may_come_again: bool) -> NoReturn:
     """Runs a rank that is neither worker nor server: waits for the end of the run, and exits with the run's exit code.
     ``forwards``: this rank forwards signals to the coordinator. Only one rank may, since all get the signals."""
 
@@ -100,7 +109,7 @@ class ExitHandler:
     def __init__(
         self,
         worker: RemoteWorker | AdoptedWorker,
-        coordinator: TorchrunCoordinator | None,
+        coordinator: CoordinatorHandle | None,
         *,
         terminated_s: float | None = None,
         may_come_again: bool = False,

@@ -1,10 +1,21 @@
-"""Claims about the shape of the package: who may import whom, and what importing costs."""
+"""Claims about the shape of the package: what may import what, and what importing costs.
+
+1. A directory imports only from lower layers. All may use the top-level modules; ``report/`` uses nothing else.
+2. Directories of one layer do not import each other. Nor do two extensions, nor two starters.
+3. ``core/`` does not import ``protocol/hosts/``, and ``protocol/`` is pure.
+4. Within ``core/``, ``hosts/`` and ``cli/``, a subdirectory imports only from those before it.
+5. A module that is named in a string counts as imported, except for ``NAMED_IN_STRINGS``.
+
+Imports inside functions and under ``TYPE_CHECKING`` count like any other.
+"""
 
 import ast
 import re
 import subprocess
 import sys
 from collections import Counter
+from collections.abc import Iterator
+from importlib.util import resolve_name
 from pathlib import Path
 
 import pytest
@@ -13,102 +24,123 @@ from tests.support.paths import ROOT
 
 PACKAGE = ROOT / "paceline"
 
-# Each folder imports only from those above it in this list, so no folders import each other in a circle. The first
-# entry stands for the files beside the folders; "a b" are two folders that know nothing of each other.
-DIRECTORIES = """
-    .
-    protocol
-    params  data  codecs
-    memory
-    engine/process
-    engine/variables
-    engine/exchange
-    engine/checkpoint
-    engine/steps
-    engine/epochs
-    engine/advice
-    engine/worker
-    engine/launcher
-    protocol/hosts
-    network
-    layouts  columns/tables  federated
-    layouts/hosts
-    columns
-    embeddings
-    embeddings/servers
-    hosts/links
-    hosts/allreduce
-    hosts/servers
-    hosts
-    hosts/starters
-    report
-    first_step
-    run
-    cli
-"""
-LEVEL = {directory: level for level, line in enumerate(DIRECTORIES.split("\n")) for directory in line.split()}
-TEMPLATES = "federated/flower"  # of a user's app
-ONLY = {"report": {"."}, "protocol/hosts": {".", "protocol"}}  # these may import only from ...
+TOP_MODULES = {"errors", "events", "paces", "config", "config_values", "config_conflicts", "config_file", "run_lock"}
+LAYERS = ["protocol system", "core", "network", "hosts extensions", "starters report", "run", "cli"]  # lowest first
+LAYER_OF = {directory: index for index, layer in enumerate(LAYERS) for directory in layer.split()}
+# The subdirectories of a directory, lowest first; "a b" do not import each other. ".": the directory's own files.
+SUBDIRECTORIES = {
+    "protocol": [".", "hosts"],
+    "core": [
+        *("params", "data", "memory", "process", "variables", "exchange"),
+        *("checkpoint", "steps", "epochs", "advice", "worker", "launcher"),
+    ],
+    "hosts": ["codecs", "links", "allreduce", "servers", "remote", "proxy"],
+    "extensions": ["embeddings columns layouts federated first_step"],
+    "starters": [".", "copies", "ssh ray torchrun"],
+    "cli": ["parsing", "terminal", "commands", "planning", "."],
+}
+SUBLAYER_OF = {
+    (directory, subdirectory): index
+    for directory, layers in SUBDIRECTORIES.items()
+    for index, layer in enumerate(layers)
+    for subdirectory in layer.split()
+}
+# The public names, the forwarding of old module paths, and the templates of a user's Flower app.
+EXEMPT = ("__init__.py", "__main__.py", "compat/", "extensions/federated/flower/")
 
-FILES = {"errors", "events", "paces", "config", "config_values", "config_conflicts", "config_file", "run_lock"}
-PURE = {"torch", "socket", "threading", "time", "os", "mmap", "numpy"}  # what protocol/ does without
-RESERVED = {"rich": {"cli", "report"}, "matplotlib": {"report"}}
+IMPURE_MODULES = {"torch", "socket", "threading", "time", "os", "mmap", "numpy"}  # forbidden in protocol/
+RESERVED = {"rich": {"cli", "report"}, "matplotlib": {"report"}}  # library -> the only directories that may import it
+
+# File -> the modules or packages that it may name in a string, although it may not import them.
+NAMED_IN_STRINGS = {
+    # entry points of commands and processes
+    "cli/parsing/command_table.py": ("cli.commands", "cli.planning", "cli.run_command"),
+    "hosts/links/proxy_endpoints.py": ("hosts.proxy.remote_worker_proxy", "hosts.servers.remote_server_proxy"),
+    "starters/ssh/agent.py": ("cli.failover_coordinator",),
+    "starters/torchrun/torchrun_coordinator.py": ("cli.coordinator_process",),
+    # preloaded for the workers
+    "core/launcher/forkserver.py": ("run.initialization",),
+    # loaded when a worker reports embedding servers
+    "core/launcher/embedding_server_monitor.py": ("extensions.embeddings.servers.server_manager",),
+    # never loaded: only compared with the module names of stack frames
+    "extensions/first_step/detach_files.py": ("extensions.embeddings.servers.server_sockets",),
+}
 
 
-def imported(path: Path, root: Path) -> set[str]:
-    """Every module or name imported anywhere in the file, as an absolute dotted path."""
-    directory = ["paceline", *path.relative_to(root).parent.parts]
-    found = set()
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+def source_files(root: Path) -> Iterator[tuple[str, ast.Module]]:
+    """Yields the relative path and the syntax tree of each file that the rules apply to."""
+    for path in sorted(root.rglob("*.py")):
+        if not (file := path.relative_to(root).as_posix()).startswith(EXEMPT):
+            yield file, ast.parse(path.read_text(encoding="utf-8"))
+
+
+def imported_names(file: str, tree: ast.Module) -> set[str]:
+    """Returns every module or name imported anywhere in the file, as an absolute dotted path."""
+    package = ".".join(["paceline", *Path(file).parent.parts])
+    names = set()
+    for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            found |= {alias.name for alias in node.names}
+            names |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
-            above = directory[: len(directory) - node.level + 1] if node.level else []
-            source = ".".join(above + ([node.module] if node.module else []))
-            found |= {f"{source}.{alias.name}" for alias in node.names}
-    return found
+            source = resolve_name("." * node.level + (node.module or ""), package)
+            names |= {f"{source}.{alias.name}" for alias in node.names}
+    return names - {"paceline.__version__"}
 
 
-def directory_of(name: str) -> str | None:
-    """The folder that a module belongs to, or what it defines; None for the public names of the package itself."""
-    parts = name.split(".")[1:]
-    found = ["/".join(parts[:end]) for end in range(1, len(parts) + 1)]
-    return next(
-        (directory for directory in reversed(found) if directory in LEVEL),
-        "." if parts[:1] and parts[0] in FILES else None,
-    )
+def names_in_strings(tree: ast.Module) -> set[str]:
+    """Returns the dotted paths into the package's directories that strings contain, apart from docstrings."""
+    docstrings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Expr)}
+    constants = (node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and node not in docstrings)
+    pattern = rf"\bpaceline\.(?:{'|'.join(LAYER_OF)})(?:\.\w+)+"
+    return {name for text in constants if isinstance(text, str) for name in re.findall(pattern, text)}
 
 
-def is_allowed(directory: str, name: str) -> bool:
-    """True if a file of this folder may import this name."""
-    top = name.partition(".")[0]
-    if top != "paceline":
-        unit = directory.partition("/")[0]
-        return unit in RESERVED.get(top, {unit}) and not (unit == "protocol" and top in PURE)
-    target = directory_of(name)
-    if target is None:
-        return directory == "cli"
-    return target == directory or (LEVEL[target] < LEVEL[directory] and target in ONLY.get(directory, LEVEL))
+def is_allowed(file: str, name: str) -> bool:
+    """True if the file may import this name."""
+    directory, subdirectory = (*Path(file).parent.parts, ".", ".")[:2]
+    library, target, subtarget = (*name.split("."), "", "")[:3]
+    if library != "paceline":
+        is_impure = directory == "protocol" and library in IMPURE_MODULES
+        return directory in RESERVED.get(library, {directory}) and not is_impure
+    if target in TOP_MODULES:
+        return True
+    if target not in LAYER_OF:  # the package itself, a public name or compat/
+        return directory == "cli" and target != "compat"
+    if target != directory:
+        if directory in {".", "report"} or (directory, target, subtarget) == ("core", "protocol", "hosts"):
+            return False
+        return LAYER_OF[target] < LAYER_OF[directory]
+    if (target, subtarget) not in SUBLAYER_OF:
+        subtarget = "."
+    if subtarget == subdirectory:
+        return True
+    return (target, subtarget) in SUBLAYER_OF and SUBLAYER_OF[target, subtarget] < SUBLAYER_OF[target, subdirectory]
+
+
+def is_in_tree(file: str) -> bool:
+    """True if the tables above give the file a layer."""
+    directory, subdirectory = (*Path(file).parent.parts, ".", ".")[:2]
+    if directory == ".":
+        return Path(file).stem in TOP_MODULES
+    if directory in SUBDIRECTORIES:
+        return (directory, subdirectory) in SUBLAYER_OF
+    return directory in LAYER_OF and subdirectory == "."
 
 
 def violations(root: Path) -> list[str]:
-    """One line for each import that the order of folders forbids, in the package at ``root``."""
-    broken = []
-    for path in sorted(root.rglob("*.py")):
-        where = path.relative_to(root)
-        directory = where.parent.as_posix()
-        if directory == TEMPLATES:
+    """Returns one line for each import that the rules forbid, in the package at ``root``."""
+    lines = []
+    for file, tree in source_files(root):
+        imports = imported_names(file, tree)
+        if file.endswith("/__init__.py") and not imports:
             continue
-        if where.as_posix() in {"__init__.py", "__main__.py"} or (
-            path.name == "__init__.py" and not imported(path, root)
-        ):
+        if not is_in_tree(file):
+            lines.append(f"{file} belongs to no layer")
             continue
-        if directory not in LEVEL or (directory == "." and where.stem not in FILES):
-            broken.append(f"{where} belongs to no folder")
-            continue
-        names = sorted(imported(path, root) - {"paceline.__version__"})
-        broken += [f"{where} imports {name}" for name in names if not is_allowed(directory, name)]
-    return broken
+        exceptions = tuple(f"paceline.{module}." for module in NAMED_IN_STRINGS.get(file, ()))
+        imports |= {name for name in names_in_strings(tree) if not f"{name}.".startswith(exceptions)}
+        lines += [f"{file} imports {name}" for name in sorted(imports) if not is_allowed(file, name)]
+    return lines
 
 
 def plant(root: Path, files: dict[str, str]) -> Path:
@@ -118,13 +150,23 @@ def plant(root: Path, files: dict[str, str]) -> Path:
     return root
 
 
-def test_folders_import_only_from_those_below_them() -> None:
+def test_imports_follow_the_layers() -> None:
     assert PACKAGE.is_dir()
     assert violations(PACKAGE) == []
 
 
+@pytest.mark.parametrize("file", NAMED_IN_STRINGS)
+def test_exceptions_for_strings_exist_and_are_used(file: str) -> None:
+    names = names_in_strings(ast.parse((PACKAGE / file).read_text(encoding="utf-8")))
+    for module in NAMED_IN_STRINGS[file]:
+        path = PACKAGE.joinpath(*module.split("."))
+        assert path.is_dir() or path.with_suffix(".py").is_file()
+        assert any(f"{name}.".startswith(f"paceline.{module}.") for name in names)
+
+
 def test_no_file_name_is_used_twice() -> None:
-    names = Counter(path.name for path in PACKAGE.rglob("*.py") if path.name != "__init__.py")
+    paths = set(PACKAGE.rglob("*.py")) - set((PACKAGE / "compat").rglob("*.py"))
+    names = Counter(path.name for path in paths if path.name != "__init__.py")
     assert [name for name, count in names.items() if count > 1] == []
 
 
@@ -134,54 +176,78 @@ def test_no_class_name_is_defined_twice() -> None:
     assert [name for name, count in names.items() if count > 1] == []
 
 
-def test_the_map_has_a_line_for_each_folder() -> None:
-    text = (PACKAGE.parent / "docs" / "design" / "overview.md").read_text(encoding="utf-8")
-    directories = text.partition("## Folders")[2].partition("## ")[0]
-    assert re.findall(r"^\| `([a-z_/]+)/` \|", directories, re.MULTILINE) == DIRECTORIES.split()[1:]
+def test_the_overview_names_each_directory() -> None:
+    text = (ROOT / "docs" / "design" / "overview.md").read_text(encoding="utf-8")
+    directories = {*LAYER_OF, *(subdirectory for _, subdirectory in SUBLAYER_OF)} - {"."}
+    assert sorted(directories - set(re.findall(r"(\w+)/", text))) == []
 
 
 @pytest.mark.parametrize(
-    ("file", "source", "name"),
+    ("file", "name"),
     [
-        (
-            "protocol/gate.py",
-            "from paceline.core.memory.optimizer_memory import Slot",
-            "paceline.core.memory.optimizer_memory.Slot",
-        ),
-        ("protocol/gate.py", "from ..engine import worker", "paceline.core.worker"),
-        ("protocol/hosts/gate.py", "from ...engine import worker", "paceline.core.worker"),
-        ("core/data/lease_table.py", "import paceline.hosts.codecs.sign", "paceline.hosts.codecs.sign"),
-        ("config.py", "from paceline.core import params", "paceline.core.params"),
-        ("core/worker/worker.py", "from paceline import Trainer", "paceline.Trainer"),
-        ("core/worker/worker.py", "import paceline", "paceline"),
-        ("core/worker/worker.py", "from paceline.network.link import Link", "paceline.network.link.Link"),
-        ("core/worker/worker.py", "from paceline.hosts import servers", "paceline.hosts.servers"),
-        ("core/exchange/shard_updater.py", "from paceline.core.worker import worker", "paceline.core.worker.worker"),
-        ("core/process/context.py", "from paceline.report import plots", "paceline.report.plots"),
-        ("report/plots.py", "from paceline.core.params import Flat", "paceline.core.params.Flat"),
-        ("protocol/gate.py", "def now():\n    import time\n", "time"),
-        ("protocol/gate.py", "import os.path", "os.path"),
-        ("run/context.py", "from rich.console import Console", "rich.console.Console"),
-        ("cli/main.py", "import matplotlib.pyplot as plt", "matplotlib.pyplot"),
+        # rule 1
+        ("protocol/gate.py", "paceline.core.memory.optimizer_memory"),
+        ("config.py", "paceline.system.segment"),
+        ("core/worker/worker.py", "paceline"),
+        ("core/worker/worker.py", "paceline.Trainer"),
+        ("core/worker/worker.py", "paceline.network.link"),
+        ("report/plots.py", "paceline.core.params"),
+        ("cli/main.py", "paceline.compat.columns"),
+        # rule 2
+        ("system/segment.py", "paceline.protocol.messages"),
+        ("hosts/proxy/rows.py", "paceline.extensions.embeddings"),
+        ("extensions/layouts/hosts/stage.py", "paceline.extensions.columns.party"),
+        ("starters/ssh/agent.py", "paceline.starters.ray.ray_actors"),
+        ("starters/remote_process.py", "paceline.starters.torchrun.pod"),
+        # rule 3
+        ("core/worker/worker.py", "paceline.protocol.hosts.rpc_methods"),
+        ("protocol/gate.py", "os.path"),
+        # rule 4
+        ("core/exchange/replica.py", "paceline.core.worker.worker"),
+        ("hosts/links/worker_link.py", "paceline.hosts.proxy"),
+        ("cli/commands/run.py", "paceline.cli.planning.plan"),
+        ("cli/commands/run.py", "paceline.cli.main"),
+        # reserved libraries
+        ("run/session.py", "rich.console"),
+        ("cli/main.py", "matplotlib.pyplot"),
     ],
 )
-def test_a_planted_violation_is_found(tmp_path: Path, file: str, source: str, name: str) -> None:
-    assert violations(plant(tmp_path, {file: source})) == [f"{file} imports {name}"]
+def test_a_forbidden_import_is_found(tmp_path: Path, file: str, name: str) -> None:
+    assert violations(plant(tmp_path, {file: f"import {name}"})) == [f"{file} imports {name}"]
 
 
-def test_a_file_outside_the_folders_is_found(tmp_path: Path) -> None:
-    assert violations(plant(tmp_path, {"utils.py": ""})) == ["utils.py belongs to no folder"]
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from paceline.core import worker",
+        "from .. import worker",
+        "def late():\n    import paceline.core.worker",
+        "if TYPE_CHECKING:\n    import paceline.core.worker",
+        "ENTRY_POINT = 'paceline.core.worker:main'",
+        "CODE = f'from paceline.core.worker import main; main({pid})'",
+    ],
+)
+def test_each_form_of_import_counts(tmp_path: Path, source: str) -> None:
+    file = "core/data/loader.py"
+    assert violations(plant(tmp_path, {file: source})) == [f"{file} imports paceline.core.worker"]
+
+
+@pytest.mark.parametrize("file", ["utils.py", "utils/text.py", "core/text.py", "core/utils/text.py"])
+def test_a_file_outside_the_layers_is_found(tmp_path: Path, file: str) -> None:
+    assert violations(plant(tmp_path, {file: ""})) == [f"{file} belongs to no layer"]
 
 
 def test_legal_imports_pass(tmp_path: Path) -> None:
     files = {
         "__init__.py": "from paceline.run import init",
         "__main__.py": "from paceline.cli.main import main",
-        "config.py": "from paceline.errors import ConfigError",
+        "compat/columns/table.py": "from paceline.extensions.columns import Table",
+        "config.py": "'See paceline.run.session.'\nfrom paceline.errors import ConfigError",
         "protocol/shard.py": "from . import gate\nfrom .gate import allow\nfrom ..events import Step",
         "core/worker/worker.py": "import time, torch\nfrom paceline import __version__, protocol",
+        "starters/ssh/agent.py": "from ..copies import saved_runs\nSUCCESSOR = 'paceline.cli.failover_coordinator'",
         "report/plots.py": "import matplotlib\nimport rich\nfrom paceline.events import Step",
-        "cli/main.py": "import rich\nfrom paceline.report import plots\nfrom paceline import run",
+        "cli/main.py": "import rich\nfrom paceline.report import plots\nfrom paceline.cli.planning import plan",
     }
     assert violations(plant(tmp_path, files)) == []
 

@@ -20,7 +20,6 @@ from paceline.cli.parsing.options import (
     Flags,
     RunOptions,
     ShowFlags,
-    automatic,
     flag,
     notes_of_variables,
     resolve,
@@ -105,11 +104,8 @@ class ResultExtras:
 
 
 def run_script(arguments: Sequence[str], flags: Flags, engine: Engine = run_here) -> int:
-    """Runs ``paceline run``. ``arguments``: the script and its arguments; if empty, --config must name the script."""
-    if automatic(flags, os.environ):
-        from paceline.cli.planning.auto_config import resolve_auto  # imported here to avoid a circular import
-
-        flags = resolve_auto(arguments, flags, engine)
+    """Runs ``paceline run``. ``arguments``: the script and its arguments; if empty, --config must name the script.
+    ``flags`` has no ``auto`` left (``cli/run_command.py``)."""
     show, settings = show_flags(flags, os.environ), resolve(flags, os.environ)
     program = resolve_script(arguments, settings)
     job = settings.job(program.name)

@@ -62,7 +62,7 @@ Examples:
 The options of a command: paceline run --help""",
     ),
     "run": Command(
-        "paceline.cli.commands.run:run_script",
+        "paceline.cli.run_command:resolve_and_run",
         "Train a script with several worker processes.",
         "[OPTIONS] SCRIPT [ARGS]\n[OPTIONS] -m MODULE [ARGS]",
         SCRIPT,

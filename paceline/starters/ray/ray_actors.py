@@ -28,40 +28,15 @@ from paceline.errors import ConfigError, HostError, PacelineError, ScriptError, 
 from paceline.events import RunInfo
 from paceline.hosts.links.proxy_endpoints import CAME, WAITS, ProxyEndpoints
 from paceline.network.job_key import JobKey, job_key
-from paceline.network.listener import hold
 from paceline.protocol import messages
-from paceline.starters.coordinator_address import start_process
+from paceline.starters.actor_task import ActorTask
+from paceline.starters.coordinator_address import serve_store, start_process
 from paceline.starters.ray.ray_nodes import RayNodes, cpus
 
 _TURN_S = 0.2
 _LOOK_S = 1.0  # seconds between checks of the cluster's nodes
 _TRIES = 3  # how often a process is started if it ends before it has connected
 _TAIL = 2000  # how many characters of a process's last output an error message shows
-
-
-class ActorTask(msgspec.Struct, frozen=True):
-    """Tells a new process what to run: server ``number``, or a stage of worker ``number``."""
-
-    is_server: bool
-    number: int
-    stage: int  # pipeline stage; 0 without ``--layout``
-    port: int  # where the process's proxy listens
-    endpoint: ProxyEndpoints
-    script: str
-    args: tuple[str, ...]
-    threads: int  # for ``torch.set_num_threads``
-    hash_seed: str  # the value of PYTHONHASHSEED
-    key: str  # the job key in hex; empty if the node's environment has the key
-    workers: int
-    stages: int
-    parts: int
-    store: int  # the port of torch's TCPStore, through which stages find each other
-    seed: int
-    hosts: tuple[str, ...] = ()  # by rank: the host of each worker, if several hosts average gradients
-    gpu: int = 0  # the worker's local rank, which selects its GPU
-    is_standby: bool = False  # True if this worker saves the last step when the coordinator's machine is lost
-    files: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
-    directory: str = ""  # the run's directory on the process's machine; empty if that has none of its own
 
 
 class Actor:
@@ -304,15 +279,6 @@ class Actors(threading.Thread):
                 # The launcher starts a proxy for the new worker. This proxy reports that it waits, and then an actor
                 # starts.
                 ask(self.directory, messages.Scale(max(min(missing) + 1, wanted)))
-
-
-def serve_store(host: str) -> Any:
-    """Serves a torch TCPStore, through which the run's processes find each other."""
-    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # else torch warns about IP addresses without a hostname
-    from torch.distributed import TCPStore  # type: ignore[attr-defined]
-
-    sock = hold(host)
-    return TCPStore(host, sock.getsockname()[1], is_master=True, wait_for_workers=False, master_listen_fd=sock.detach())
 
 
 _FIX_NODE = (

@@ -24,7 +24,7 @@ from paceline.errors import HostError, PacelineError
 from paceline.hosts.links.proxy_endpoints import CAME, GONE, WAITS
 from paceline.protocol import messages
 from paceline.protocol.hosts.leader_election import LOST_TICKS
-from paceline.starters.ray.ray_actors import ActorTask
+from paceline.starters.actor_task import ActorTask
 from paceline.starters.ssh.agent_messages import (
     NOT_REACHED,
     AgentChannel,

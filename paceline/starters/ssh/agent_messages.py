@@ -16,7 +16,7 @@ from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.protocol.hosts.leader_election import Term
 from paceline.protocol.messages import Number
 from paceline.run_lock import ORDER, agent_directory
-from paceline.starters.ray.ray_actors import ActorTask
+from paceline.starters.actor_task import ActorTask
 from paceline.system.socket_frames import receive_frame, send_frame
 
 Address = tuple[str, int]

@@ -20,8 +20,8 @@ from paceline.errors import HostError, Interrupted, NotBack, PacelineError, Serv
 from paceline.events import Metric, Notice, Record, Started, Summary, read_records
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.network.job_key import FILE_VARIABLE, VARIABLE
-from paceline.starters.coordinator_address import ports_of
-from paceline.starters.ray.ray_actors import ActorTask, serve_store
+from paceline.starters.actor_task import ActorTask
+from paceline.starters.coordinator_address import ports_of, serve_store
 from paceline.starters.ssh.agent_manager import AgentManager, Reach
 from paceline.starters.ssh.agent_messages import AgentChannel, AgentConfig, TrainedSoFar
 from paceline.starters.ssh.ssh_hosts import threads_each

@@ -14,6 +14,7 @@ import msgspec
 from paceline.errors import ConfigError, HostError, PacelineError, UsageError, WorkersLost, warning
 from paceline.network.advertised_address import of_this_machine
 from paceline.paces import MAX_WORKERS
+from paceline.starters.shell_quoting import in_any_shell
 
 # BatchMode: ssh never asks for a password. No connection sharing: a shared connection would outlive a killed ssh.
 SSH = (
@@ -21,8 +22,6 @@ SSH = (
     *("-o", "ControlMaster=no", "-o", "ControlPath=none", "-o", "ClearAllForwardings=yes", "--"),
 )
 _HOST = re.compile(r"((?:[\w.-]+@)?(?:\w[\w.-]*|\[[\da-fA-F:]+(?:%\w+)?\]))(?::(\d+))?")
-# characters that quotes do not protect in every shell: csh expands "!", fish some backslashes
-_UNLIKE_IN_QUOTES = re.compile(r"([!'\\])")
 SYSTEM = ("/usr", "/usr/local")  # prefixes of a system Python, whose folders also hold other programs
 _NOT_FOUND = (126, 127)  # exit codes of a shell that cannot start a program
 FAILED = 255  # exit code of ssh for its own errors
@@ -83,17 +82,6 @@ def names_of_this_machine() -> set[str]:
 def threads_each(asked: int | None, cores: int, workers: int) -> int:
     """Returns the number of threads for each of a host's workers: ``asked`` if given, else an equal share of cores."""
     return asked or max(1, cores // workers)
-
-
-def in_any_shell(*words: str) -> str:
-    """Returns a command for the login shell of another machine, which may be sh, csh or fish."""
-    return " ".join(map(_quoted, words))
-
-
-def _quoted(word: str) -> str:
-    parts = _UNLIKE_IN_QUOTES.split(word)  # the parts at odd indices are the characters that need a backslash
-    escaped = [f"\\{part}" if place % 2 else part and shlex.quote(part) for place, part in enumerate(parts)]
-    return "".join(escaped) or "''"
 
 
 def copy_command(host: str, *paths: str, root: str = "/") -> str:

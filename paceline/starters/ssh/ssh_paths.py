@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from paceline.errors import ConfigError, HostError, warning
+from paceline.starters.shell_quoting import in_any_shell
 from paceline.starters.ssh import host_report, ssh_hosts
 from paceline.starters.ssh.file_sync import Copied, Copies, Project
 from paceline.starters.ssh.file_sync_manifest import DATA_BYTES, environment, imported_packages
@@ -116,7 +117,7 @@ def find_places(
 def _check_imports(host: str, python: Sequence[str], files: Sequence[str]) -> None:
     """Imports the packages of paceline and of the script's ``files`` on a host. Raises ConfigError, HostError."""
     program = f"import {', '.join([*_COMPILED, *imported_packages(files)])}\n"
-    done = _run(host, ssh_hosts.in_any_shell(*python, "-P", "-"), program.encode())
+    done = _run(host, in_any_shell(*python, "-P", "-"), program.encode())
     if done.returncode:
         explain = ssh_hosts.refusal if done.returncode == ssh_hosts.FAILED else ssh_hosts.cannot_import
         raise explain(host, done.stderr.decode(errors="replace"))
@@ -133,7 +134,7 @@ def ask(host: str, python: Sequence[str], needs: Needs) -> HostReport | None:
     # Login scripts may print before the report, in any encoding, and without a line end.
     told = f"import json\nprint('\\n' + json.dumps(report{needs.told!r}))\n"
     program = f"{Path(host_report.__file__).read_text()}\n{told}"
-    done = _run(host, ssh_hosts.in_any_shell(*python, "-P", "-"), program.encode())
+    done = _run(host, in_any_shell(*python, "-P", "-"), program.encode())
     with suppress(IndexError, msgspec.DecodeError):
         return msgspec.json.decode(done.stdout.splitlines()[-1], type=HostReport)
     if done.returncode == ssh_hosts.FAILED:

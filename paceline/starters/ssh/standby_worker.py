@@ -17,7 +17,7 @@ from pathlib import Path
 from paceline.core.checkpoint.checkpoints import Checkpoints, step_of
 from paceline.core.epochs import reduce_history
 from paceline.errors import PacelineError
-from paceline.starters.ray.ray_actors import ActorTask
+from paceline.starters.actor_task import ActorTask
 from paceline.starters.ssh.worker_processes import Processes, start_worker
 
 _DIRECTORY = "last-step"  # the subfolder of the agent's folder in which the worker writes the checkpoint

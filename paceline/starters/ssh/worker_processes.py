@@ -7,8 +7,8 @@ import subprocess
 import threading
 from collections.abc import Callable
 
+from paceline.starters.actor_task import ActorTask
 from paceline.starters.coordinator_address import start_process
-from paceline.starters.ray.ray_actors import ActorTask
 from paceline.starters.ssh.agent_messages import WorkerExited
 
 _TAIL = 2000  # how many characters of a process's last output an error message shows

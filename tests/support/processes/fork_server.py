@@ -35,7 +35,7 @@ from tests.support.processes import forked_program
 
 _PRELOADED = (
     "paceline.cli.main",
-    "paceline.cli.commands.run",
+    "paceline.cli.run_command",
     "paceline.run.initialization",
     "matplotlib.backends.backend_agg",
 )

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from paceline.cli.commands.run import run_script
 from paceline.cli.main import answer
 from paceline.cli.planning import auto_config, benchmark, plan
+from paceline.cli.run_command import resolve_and_run
 from paceline.config import Job
 from paceline.core.process.entrypoint import Script
 from paceline.events import Record, Summary
@@ -32,7 +32,7 @@ class Machine(Played):
     def run(self, *arguments: str, **flags: str) -> Job:
         """Returns the job of the run itself. The jobs of the trials before it are in ``tried``."""
         before = len(self.jobs)
-        assert run_script(arguments or ["train.py"], flags, self) == 0
+        assert resolve_and_run(arguments or ["train.py"], flags, self) == 0
         *self.tried, job = self.jobs[before:]
         assert job.run_dir == Path("runs")
         assert all(other.run_dir != job.run_dir for other in self.tried)
@@ -116,7 +116,7 @@ def test_run_begins_even_if_nothing_can_be_measured(capsys: pytest.CaptureFixtur
 
 def test_dry_run_measures_nothing_and_other_commands_know_no_auto(capsys: pytest.CaptureFixture[str]) -> None:
     machine = Machine({1: 10, 2: 19})
-    assert run_script(["train.py"], {"workers": "auto", "dry_run": True}, machine) == 0
+    assert resolve_and_run(["train.py"], {"workers": "auto", "dry_run": True}, machine) == 0
     assert not machine.jobs
     assert "auto  --workers 2, not measured: --dry-run measures nothing" in capsys.readouterr().out
     assert answer(["compare", "--workers", "auto", "train.py"]) == 2

@@ -16,8 +16,8 @@ from paceline.core.checkpoint.checkpoints import Checkpoints
 from paceline.core.process.process_config import encode_job
 from paceline.errors import ConfigError
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
+from paceline.starters.actor_task import ActorTask
 from paceline.starters.coordinator_address import start_process
-from paceline.starters.ray.ray_actors import ActorTask
 from paceline.starters.ssh.agent import MODULE
 from paceline.starters.ssh.agent_messages import (
     AgentChannel,

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from paceline.errors import ConfigError, UsageError
+from paceline.starters.shell_quoting import in_any_shell
 from paceline.starters.ssh.host_report import kills_at_logout, report
 from paceline.starters.ssh.ssh_hosts import (
     HostReport,
@@ -21,7 +22,6 @@ from paceline.starters.ssh.ssh_hosts import (
     has_packages,
     has_script,
     host_of_each,
-    in_any_shell,
     is_turned_away,
     refusal,
     threads_each,
