@@ -29,8 +29,7 @@ import msgspec
 from paceline.network import tls
 from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
-from paceline.network.link import Link
-from paceline.network.link_events import LinkSettings, PeerConnected, Received
+from paceline.network.link import Link, LinkSettings, PeerConnected, Received
 from paceline.network.listener import Listener
 from paceline.protocol.hosts.link_session import Peer
 

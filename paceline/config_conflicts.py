@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from paceline.errors import UsageError
-from paceline.paces import Sync
-
-if TYPE_CHECKING:
-    from paceline.config import Job
+from paceline.paces import Pace, Sync
 
 
-def check_conflicts(job: Job) -> None:
+def check_conflicts(job: JobView) -> None:
     """Raises UsageError if two settings do not work together. Call it after defaults are filled in and each single
     value has been checked."""
     _check_pace(job)
@@ -24,7 +21,7 @@ def check_conflicts(job: Job) -> None:
     _check_batches_per_step(job)
 
 
-def _check_pace(job: Job) -> None:
+def _check_pace(job: JobView) -> None:
     pace = job.pace
     if pace.quorum > job.workers:
         there = "is 1 worker" if job.workers == 1 else f"are {job.workers} workers"
@@ -38,7 +35,7 @@ def _check_pace(job: Job) -> None:
             raise UsageError(what, why=why, options={"pace": "bounded:4"})
 
 
-def _check_data(job: Job) -> None:
+def _check_data(job: JobView) -> None:
     if job.data == "own" and job.assign != "round_robin":
         raise UsageError(
             f"assign is {job.assign!r}, and data is 'own'",
@@ -53,7 +50,7 @@ def _check_data(job: Job) -> None:
         )
 
 
-def _check_servers(job: Job) -> None:
+def _check_servers(job: JobView) -> None:
     hosts, text = job.server_hosts, job.server_hosts_text
     if job.engine in ("local", "ssh") and (job.servers_apart or hosts > 1):
         options: dict[str, object] = {"engine": "ray", "servers": max(job.servers, hosts, 1)}
@@ -80,7 +77,7 @@ def _check_servers(job: Job) -> None:
         raise refused
 
 
-def server_sharding_conflict(job: Job) -> UsageError | None:
+def server_sharding_conflict(job: JobView) -> UsageError | None:
     """Returns an error that says why the parameter servers cannot be on several machines; None if they can."""
     hosts, pace = f"{job.server_hosts or 'several'} hosts", job.pace
     if job.max_servers is not None and job.max_servers > job.servers:
@@ -104,7 +101,7 @@ def server_sharding_conflict(job: Job) -> UsageError | None:
     return None
 
 
-def _check_layout(job: Job) -> None:
+def _check_layout(job: JobView) -> None:
     if not job.has_remote_stages:
         return
     over = f"layout {job.layout} over several machines"
@@ -128,7 +125,7 @@ def _check_layout(job: Job) -> None:
         raise UsageError(f"clip does not work with {over}", fix=fix)
 
 
-def _check_parties(job: Job) -> None:
+def _check_parties(job: JobView) -> None:
     if not job.parties:
         return
     if "?" in job.parties.values():
@@ -157,7 +154,7 @@ def _check_parties(job: Job) -> None:
             raise UsageError(f"{what} (apart, party)", options={name: instead})
 
 
-def _check_speeds(job: Job) -> None:
+def _check_speeds(job: JobView) -> None:
     if job.balance and (refused := why_not_balanced(job)) is not None:
         raise refused
     for name, is_set, can_be in (
@@ -178,7 +175,7 @@ def _check_speeds(job: Job) -> None:
         raise UsageError(f"profile does not work with layout {job.layout}", why=why, options={"layout": "none"})
 
 
-def _check_split_batches(job: Job) -> None:
+def _check_split_batches(job: JobView) -> None:
     """Raises UsageError if ``--split-batches`` conflicts with another setting.
 
     The option needs ``--pace sync``. Only in that mode does each step use every worker's slice of the batch, as it must
@@ -196,7 +193,7 @@ def _check_split_batches(job: Job) -> None:
             raise UsageError(what, why=why, options={option: instead})
 
 
-def _check_batches_per_step(job: Job) -> None:
+def _check_batches_per_step(job: JobView) -> None:
     if not job.batches_per_step:
         return
     name = "audit" if job.audit else "batches-per-step"
@@ -218,7 +215,7 @@ def _check_batches_per_step(job: Job) -> None:
         raise UsageError("audit needs 2 workers or more, and there is 1", why=why, options={"workers": 2})
 
 
-def why_not_balanced(job: Job) -> UsageError | None:
+def why_not_balanced(job: JobView) -> UsageError | None:
     """Returns an error if ``--balance`` (slower workers get smaller parts of each batch) conflicts with another option,
     else None."""
     for option, is_set, instead, why in (
@@ -231,3 +228,72 @@ def why_not_balanced(job: Job) -> UsageError | None:
             what = f"balance does not work with {option} {getattr(job, option)}"
             return UsageError(what, why=why, options={option: instead})
     return None
+
+
+class JobView(Protocol):
+    """The fields and properties of ``config.Job`` that the checks read."""
+
+    @property
+    def workers(self) -> int: ...
+    @property
+    def servers(self) -> int: ...
+    @property
+    def max_workers(self) -> int | None: ...
+    @property
+    def max_servers(self) -> int | None: ...
+    @property
+    def pace(self) -> Pace: ...
+    @property
+    def layout(self) -> str: ...
+    @property
+    def assign(self) -> str | None: ...
+    @property
+    def data(self) -> str: ...
+    @property
+    def engine(self) -> str: ...
+    @property
+    def hosts(self) -> str | None: ...
+    @property
+    def gpus(self) -> float: ...
+    @property
+    def apart(self) -> str | None: ...
+    @property
+    def party(self) -> str | None: ...
+    @property
+    def servers_apart(self) -> bool: ...
+    @property
+    def server_hosts(self) -> int: ...
+    @property
+    def staleness_damping(self) -> bool: ...
+    @property
+    def compensate(self) -> float | None: ...
+    @property
+    def clip(self) -> float | None: ...
+    @property
+    def balance(self) -> bool: ...
+    @property
+    def split_batches(self) -> bool: ...
+    @property
+    def codec(self) -> str: ...
+    @property
+    def profile(self) -> int: ...
+    @property
+    def batches_per_step(self) -> int | None: ...
+    @property
+    def audit(self) -> float: ...
+    @property
+    def slowed(self) -> dict[int, float]: ...
+    @property
+    def adapts(self) -> dict[str, int]: ...
+    @property
+    def stages(self) -> int: ...
+    @property
+    def has_remote_stages(self) -> bool: ...
+    @property
+    def places(self) -> int: ...
+    @property
+    def server_hosts_text(self) -> str: ...
+    @property
+    def parties(self) -> dict[str, str]: ...
+    @property
+    def other_owners(self) -> list[tuple[str, str]]: ...

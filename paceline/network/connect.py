@@ -11,8 +11,7 @@ import msgspec
 from paceline.errors import HostError
 from paceline.network import handshake, tls
 from paceline.network.job_key import FILE_VARIABLE
-from paceline.network.link import HANDSHAKE_S, Link
-from paceline.network.link_events import LinkSettings
+from paceline.network.link import HANDSHAKE_S, Link, LinkSettings
 from paceline.network.tcp_connection import DOWN, UP, Connection, NotWanted, prepare
 from paceline.protocol.frame import FrameError
 from paceline.protocol.hosts.link_session import SESSION_BYTES, Hello, Peer, Refused, SessionLost, Welcome

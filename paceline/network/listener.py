@@ -20,8 +20,7 @@ from dataclasses import dataclass, field
 
 from paceline.errors import HostError
 from paceline.network import handshake, tls
-from paceline.network.link import HANDSHAKE_S, Link
-from paceline.network.link_events import LinkSettings
+from paceline.network.link import HANDSHAKE_S, Link, LinkSettings
 from paceline.protocol.frame import FrameError
 from paceline.protocol.hosts.link_session import Hello, KnownSession, Refused, Welcome, admit, validate_hello
 

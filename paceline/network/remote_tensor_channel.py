@@ -19,8 +19,7 @@ from paceline.core.memory.channel import Closed
 from paceline.core.params.flat_layout import DTYPES
 from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
-from paceline.network.link import Link
-from paceline.network.link_events import Event, LinkClosed, LinkEnded, LinkSettings, PeerConnected, Received
+from paceline.network.link import Event, Link, LinkClosed, LinkEnded, LinkSettings, PeerConnected, Received
 from paceline.network.listener import Listener
 from paceline.network.tensor_bytes import as_bytes
 from paceline.network.tensor_channel import TensorHeader

@@ -18,8 +18,7 @@ from paceline.core.params.flat_layout import DTYPES, dtype_name
 from paceline.core.params.packing import Tensors, pack, unpack
 from paceline.errors import ConfigError
 from paceline.network.job_key import JobKey
-from paceline.network.link import Link
-from paceline.network.link_events import Event, LinkSettings, PlacePayload, Received
+from paceline.network.link import Event, Link, LinkSettings, PlacePayload, Received
 from paceline.network.tensor_bytes import as_bytes
 from paceline.network.tls import Credentials
 from paceline.protocol.hosts.link_session import InvalidMessage, LinkLimits, Peer

@@ -22,7 +22,8 @@ from paceline.config import Job
 from paceline.config_values import parse_layout
 from paceline.core.data.seeds import seed_all
 from paceline.core.exchange.spec import describe
-from paceline.core.memory.optimizer_memory import OptimizerSpec, by_place, size_bytes
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import by_place, size_bytes
 from paceline.core.params.flat_layout import names_of
 from paceline.core.params.optimizers import stepping
 from paceline.core.params.sparse_gradients import parameters_with_rows

@@ -16,18 +16,19 @@ from torch import nn, optim
 from paceline.config import Job
 from paceline.core.exchange.parameter_server import ServerShard
 from paceline.core.exchange.spec import describe
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec, size_bytes
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory, size_bytes
 from paceline.core.params.state import StatePlan
 from paceline.errors import HostError
 from paceline.hosts.allreduce.mirror import expect_values
-from paceline.hosts.codecs.codec import make
+from paceline.hosts.codecs.codec_registry import make
 from paceline.hosts.servers import spec_checks
 from paceline.hosts.servers.remote_server import RemoteServer, Stopped
 from paceline.hosts.servers.remote_server_proxy import ROLE, _Proxy, _ServedRemotely
 from paceline.hosts.servers.server_links import ServerLinks, ShardedPushPull
 from paceline.hosts.servers.server_optimizer import ServerOptimizer
 from paceline.network import wire
-from paceline.network.link_events import LinkClosed, LinkEnded, PeerConnected, Received
+from paceline.network.link import LinkClosed, LinkEnded, PeerConnected, Received
 from paceline.network.tensor_inbox import TensorInbox
 from paceline.paces import Async, Sync
 from paceline.protocol import messages

@@ -22,7 +22,7 @@ from paceline.core.params.flat_layout import FlatLayout, decode, tabulate
 from paceline.errors import ConfigError
 from paceline.hosts.allreduce.gradient_buckets import buckets
 from paceline.hosts.allreduce.reducers import Reducers
-from paceline.hosts.codecs import codec as codecs
+from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.rebuild_optimizer import check, make, make_all
 from paceline.network import wire
 from paceline.network.tensor_inbox import TensorInbox
@@ -372,7 +372,7 @@ class HeardByReducers:
     """By worker 0 of three, of an optimizer of one matrix and one table."""
 
     def __init__(self, *, is_for_all: bool = False, codec: str = "none") -> None:
-        self._is_for_all, self._codec = is_for_all, codecs.make(codec)
+        self._is_for_all, self._codec = is_for_all, codec_registry.make(codec)
         self._decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(reduce_scatter.AnyReducerMessage)
         self._table = tabulate(
             [

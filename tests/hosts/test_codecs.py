@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from paceline.hosts.codecs.codec import make
+from paceline.hosts.codecs.codec_registry import make
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.two_ranks import start
 from tests.support.processes.runner import Runner

@@ -16,10 +16,10 @@ import torch
 
 from paceline.errors import ConfigError, HostError
 from paceline.network.connect import connect
-from paceline.network.link import Link
-from paceline.network.link_events import (
+from paceline.network.link import (
     Disconnected,
     Event,
+    Link,
     LinkClosed,
     LinkEnded,
     LinkSettings,

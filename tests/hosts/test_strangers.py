@@ -19,7 +19,7 @@ import pytest
 from paceline.errors import HostError
 from paceline.network import handshake, tls, wire
 from paceline.network.connect import connect
-from paceline.network.link_events import Disconnected, PeerConnected
+from paceline.network.link import Disconnected, PeerConnected
 from paceline.network.tls import Credentials
 from paceline.protocol.hosts.link_session import VERSION, Hello, Peer, Refused
 from tests.support.hosts.ends import JOB, KEY, OTHER_KEY, WAIT_S, Pair, Push, Side, payload

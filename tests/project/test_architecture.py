@@ -6,7 +6,7 @@
 4. Within ``core/``, ``hosts/`` and ``cli/``, a subdirectory imports only from those before it.
 5. A module that is named in a string counts as imported, except for ``NAMED_IN_STRINGS``.
 
-Imports inside functions and under ``TYPE_CHECKING`` count like any other.
+No files import each other in a cycle. Imports inside functions and under ``TYPE_CHECKING`` count like any other.
 """
 
 import ast
@@ -15,6 +15,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from graphlib import CycleError, TopologicalSorter
 from importlib.util import resolve_name
 from pathlib import Path
 
@@ -143,6 +144,23 @@ def violations(root: Path) -> list[str]:
     return lines
 
 
+def import_cycle(root: Path) -> list[str]:
+    """Returns the modules of one cycle of import statements, sorted; [] if there is no cycle."""
+    imports = {
+        f"paceline/{file}".removesuffix(".py").removesuffix("/__init__").replace("/", "."): imported_names(file, tree)
+        for file, tree in source_files(root)
+    }
+    graph = {
+        module: {name if name in imports else name.rpartition(".")[0] for name in names}
+        for module, names in imports.items()
+    }
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        return sorted(set(error.args[1]))
+    return []
+
+
 def plant(root: Path, files: dict[str, str]) -> Path:
     for name, source in files.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
@@ -153,6 +171,20 @@ def plant(root: Path, files: dict[str, str]) -> Path:
 def test_imports_follow_the_layers() -> None:
     assert PACKAGE.is_dir()
     assert violations(PACKAGE) == []
+
+
+def test_no_files_import_each_other_in_a_cycle() -> None:
+    assert import_cycle(PACKAGE) == []
+
+
+def test_a_cycle_through_late_imports_and_annotations_is_found(tmp_path: Path) -> None:
+    files = {
+        "run/a.py": "from paceline.run import b",
+        "run/b.py": "def late():\n    import paceline.run.c",
+        "run/c.py": "if TYPE_CHECKING:\n    from .a import A",
+        "run/d.py": "from .a import A",
+    }
+    assert import_cycle(plant(tmp_path, files)) == ["paceline.run.a", "paceline.run.b", "paceline.run.c"]
 
 
 @pytest.mark.parametrize("file", NAMED_IN_STRINGS)

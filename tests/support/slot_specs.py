@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import torch
 
-from paceline.core.memory.optimizer_memory import OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.params.flat_layout import FlatLayout, ParameterEntry
 from paceline.core.params.optimizers import StateItem
 from paceline.protocol.partition import padded

@@ -25,8 +25,7 @@ from paceline.errors import HostError, PacelineError
 from paceline.network import advertised_address
 from paceline.network.connect import connect
 from paceline.network.job_key import FILE_VARIABLE, job_key
-from paceline.network.link import Link
-from paceline.network.link_events import LinkClosed, LinkEnded, LinkSettings, PeerConnected, Received
+from paceline.network.link import Link, LinkClosed, LinkEnded, LinkSettings, PeerConnected, Received
 from paceline.network.listener import listening
 from paceline.network.tls import Credentials
 from paceline.protocol.hosts.link_session import Peer

@@ -13,7 +13,8 @@ from collections.abc import Callable
 from paceline.core.exchange.shard_updater import LogApplier
 from paceline.core.exchange.synchronizer import GO_ON, PushMetadata, StepResult, Synchronizer
 from paceline.core.memory.lock import Lock
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.run_state import RunState
 from paceline.paces import Pace
 from paceline.protocol.server_group import server_group_size

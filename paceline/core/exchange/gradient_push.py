@@ -12,7 +12,8 @@ from typing import TypeAlias
 import torch
 
 from paceline.core.exchange.replica import Replica
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.run_state import RunState
 from paceline.core.memory.worker_slot import Slot
 from paceline.core.params.average import Average, SlotGradient

@@ -7,10 +7,36 @@ shared just before the worker's next step: a script may load averaged weights fo
 from __future__ import annotations
 
 from contextlib import nullcontext
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-if TYPE_CHECKING:
-    from paceline.core.exchange.dist_optimizer import DistOptimizer
+from torch import optim
+
+from paceline.core.exchange.async_synchronizer import AsyncSynchronizer
+from paceline.core.exchange.gradient_push import GradientPusher
+from paceline.core.exchange.replica import Replica
+from paceline.core.exchange.step_synchronizer import StepSynchronizer
+from paceline.core.memory.lock import Lock
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory
+
+
+class LoadTarget(Protocol):
+    """The part of ``DistOptimizer`` that ``LoadBroadcaster`` uses."""
+
+    optimizer: optim.Optimizer
+    spec: OptimizerSpec
+    memory: OptimizerMemory
+    lock: Lock
+    replica: Replica
+    pushing: GradientPusher
+    synchronizer: StepSynchronizer | AsyncSynchronizer
+
+    @property
+    def shares_state(self) -> bool: ...
+
+    def pull_again(self) -> None: ...
+
+    def show_shared_state(self) -> None: ...
 
 
 class LoadBroadcaster:
@@ -20,7 +46,7 @@ class LoadBroadcaster:
     earlier, since slower workers may still be copying the last step's parameters from there.
     """
 
-    def __init__(self, dist_optimizer: DistOptimizer, *, with_step: bool) -> None:
+    def __init__(self, dist_optimizer: LoadTarget, *, with_step: bool) -> None:
         self._dist_optimizer, self.with_step = dist_optimizer, with_step
         self.count = 0  # how often the script has loaded parameters or optimizer state
         self._waiting = 0  # value of ``count`` at the load whose parameters are not shared yet; 0 if there is none

@@ -13,7 +13,8 @@ from paceline.core.exchange.async_synchronizer import applied_by
 from paceline.core.exchange.gradient_push import SourcesOf, each_slot
 from paceline.core.exchange.shard_updater import LogApplier, ShardUpdater
 from paceline.core.exchange.shards import Shards
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.run_state import RunState
 from paceline.core.params.optimizers import find_class
 from paceline.core.process.context import Context

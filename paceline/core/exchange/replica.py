@@ -22,7 +22,8 @@ from torch import nn, optim
 from paceline.core.exchange import data_access
 from paceline.core.exchange.mapped_parameters import MappedParameters
 from paceline.core.exchange.norms import dense, is_finite, norm_of, norms_of, rows_of
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.worker_slot import Edits, GradientSlot
 from paceline.core.params import compiled, optimizers, sparse_gradients
 from paceline.core.params.flat_layout import FlatLayout, same_bits, vector_dtype

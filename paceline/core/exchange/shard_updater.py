@@ -13,7 +13,8 @@ from collections.abc import Sequence
 
 from paceline.core.exchange.gradient_push import SourcesOf, each_slot
 from paceline.core.exchange.shards import Shards
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.worker_slot import GradientSlot, Slot
 from paceline.core.params.shard import Shard
 from paceline.core.params.undo import Undo

@@ -6,7 +6,8 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar
 
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.worker_slot import GradientSlot
 from paceline.core.params import unsharded_step
 from paceline.core.params.chunk import Target

@@ -7,7 +7,7 @@ import torch
 from torch import optim
 
 from paceline.config import Job
-from paceline.core.memory.optimizer_memory import OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.params import optimizer_probe, optimizers, unsharded_step
 from paceline.core.params.flat_layout import FlatLayout, differences, is_remote, is_window, tabulate, trained_by
 from paceline.errors import ConfigError

@@ -9,20 +9,18 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Protocol, TypeVar, cast
+from typing import Protocol, TypeVar, cast
 
 from paceline.core.exchange.gradient_push import GradientPusher
 from paceline.core.exchange.shard_updater import ShardUpdater
 from paceline.core.exchange.synchronizer import PushMetadata, StepResult, Synchronizer
 from paceline.core.memory.lock import Lock
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.run_state import RunState
 from paceline.errors import ConfigError
 from paceline.protocol.step_completion import Abandoned, Rescue, all_stepped, at_work, is_over, reached, steppers
 from paceline.protocol.sync_steps import NEVER, NORMS, WaitDone, Waiting, close_round
-
-if TYPE_CHECKING:
-    from paceline.core.exchange.dist_optimizer import DistOptimizer
 
 T = TypeVar("T")
 
@@ -32,6 +30,13 @@ class MirrorFeed(Protocol):
 
     def forward_round(self, number: int, contributors: tuple[int, ...]) -> None:
         """Called when all gradients of a step are in shared memory. They stay unchanged during the call."""
+
+
+class SynchronizedOptimizer(Protocol):
+    """The part of ``DistOptimizer`` that the search for deadlocks between optimizers reads."""
+
+    @property
+    def step_synchronizer(self) -> StepSynchronizer | None: ...
 
 
 class StepSynchronizer(Synchronizer):
@@ -57,7 +62,7 @@ class StepSynchronizer(Synchronizer):
         self._servers = tuple(range(spec.workers, spec.workers + spec.servers))
         self.measured: dict[int, float] = {}  # rank -> weight of the worker's gradient when the last norm was computed
         # All optimizers of this worker, to find deadlocks between their steps.
-        self.dist_optimizers: Sequence[DistOptimizer] = ()
+        self.dist_optimizers: Sequence[SynchronizedOptimizer] = ()
 
     @property
     def _others(self) -> list[StepSynchronizer]:

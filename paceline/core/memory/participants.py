@@ -9,22 +9,33 @@ so (docs/design/rounds-and-log.md).
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Protocol
 from weakref import WeakMethod, proxy
 
+from paceline.core.memory.journal import Journal
 from paceline.protocol.exclusion import excluded_workers
-from paceline.protocol.sync_steps import NOT_PARKED, is_parked
+from paceline.protocol.sync_steps import NOT_PARKED, RunStateView, is_parked
 
-if TYPE_CHECKING:
-    from paceline.core.memory.run_state import RunState
+
+class TrackedRunState(RunStateView, Protocol):
+    """The part of ``RunState`` that ``ParticipantTracker`` uses. It writes to the four arrays."""
+
+    parked: memoryview[int]
+    out: memoryview[int]
+    exits: memoryview[int]
+    roll_is_due: memoryview[int]
+    layout: dict[str, slice]
+    journal: Journal
+
+    def notify(self, member: int) -> None: ...
 
 
 class ParticipantTracker:
     """Records where workers wait and whether they are in the run. Call every method while holding the run's lock."""
 
-    def __init__(self, run_state: RunState) -> None:
+    def __init__(self, run_state: TrackedRunState) -> None:
         # Weak references: a cycle would keep the run's shared memory after ``paceline.launch`` has returned.
-        self._run_state: RunState = proxy(run_state)
+        self._run_state: TrackedRunState = proxy(run_state)
         update = WeakMethod(self._update)
         gone = run_state.layout["gone"]
         self._gone = run_state.journal.watch(0, gone.start, gone.stop)

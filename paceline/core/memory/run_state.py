@@ -19,12 +19,11 @@ from paceline.core.data.load_balancing import Windows
 from paceline.core.memory.atomics import ordered
 from paceline.core.memory.journal import WORDS as JOURNAL_WORDS
 from paceline.core.memory.journal import Journal, JournaledArray
-from paceline.core.memory.participants import ParticipantTracker
+from paceline.core.memory.participants import ParticipantTracker, TrackedRunState
 from paceline.core.memory.sharding_state import PASSES, ShardingState, words_of_shares
 from paceline.core.memory.stop_stats import WORDS as ACCOUNTS_WORDS
 from paceline.core.memory.stop_stats import StopStats
 from paceline.core.memory.worker_records import Records, words_of_records
-from paceline.protocol import sync_steps
 from paceline.protocol.server_group import server_group_size
 from paceline.protocol.sync_steps import AWAY, LEFT, NEVER, NOT_PARKED, Waiting
 from paceline.system import futex, segment
@@ -103,7 +102,7 @@ def layout(workers: int, servers: int) -> dict[str, slice]:
     return places
 
 
-class RunState(sync_steps.RunStateView):
+class RunState(TrackedRunState):
     """The shared memory in which a host's processes publish their state, mapped into this process. ``RunStateView`` in
     ``protocol/sync_steps.py`` explains the attributes that have no comment here."""
 

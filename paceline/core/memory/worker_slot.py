@@ -4,16 +4,13 @@ header."""
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 import torch
 
 from paceline.core.memory.atomics import ordered
+from paceline.core.memory.optimizer_layout import Layout, OptimizerSpec
 from paceline.core.params.flat_layout import lay_out, vector_dtype
 from paceline.system.segment import Memory
-
-if TYPE_CHECKING:
-    from paceline.core.memory.optimizer_memory import Layout, OptimizerSpec
 
 # Positions of words in a gradient's header. A slot has two headers, for odd and even steps: a fast worker may write the
 # next step's header before a slow worker has read the last step's. No worker can be two steps ahead.
@@ -21,7 +18,6 @@ _NUMBER, _WEIGHT, _LOSS, _SAMPLES, _THEN, _STEPS, _SERVER_GROUP, _AVERAGED_IN, _
 # Word offsets of the fields after the two gradient headers: hyper-parameters, gradient norm, positions in the data, and
 # the step numbers at which the script modified parameters in place.
 _SETTINGS, _NORM, _POSITIONS, _EDITS = 20, 22, 23, 29
-HEADER_WORDS = 32
 # a header word packs two counts: local steps in this many low bits, and ``RunState.doublings`` in the high bits
 _DOUBLINGS = 56
 

@@ -9,19 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from paceline.core.epochs.reduce_history import PastSums
 from paceline.core.memory import reduce_buffer
 from paceline.core.memory.reduce_buffer import MAX_BYTES, Numbers, SumsMemory
 from paceline.core.steps.termination import Leave
+from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.errors import ConfigError, warning
 from paceline.protocol import messages
 from paceline.protocol.reduce_participants import OtherSum, SumCall, members
 from paceline.protocol.sync_steps import LEFT, Waiting
-
-if TYPE_CHECKING:
-    from paceline.core.worker.local_runtime import LocalRuntime
 
 
 @dataclass(frozen=True)
@@ -48,7 +45,7 @@ def add_up(reduce_request: ReduceRequest, meet: Callable[[ReduceRequest], Number
 class Sums:
     """Adds up the numbers of ``run.sum`` and ``run.mean`` over all workers."""
 
-    def __init__(self, runtime: LocalRuntime) -> None:
+    def __init__(self, runtime: RuntimeSteps) -> None:
         context = runtime.context
         self._runtime, self._run_state, self._lock, self._rank = runtime, context.run_state, context.lock, context.rank
         places, deaths = self._run_state.workers, self._run_state.deaths[self._rank]

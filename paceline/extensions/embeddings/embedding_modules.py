@@ -20,12 +20,13 @@ from paceline.errors import ConfigError
 from paceline.extensions.embeddings import active_rows
 from paceline.extensions.embeddings.local_rows import BY_ROW, LocalRows
 from paceline.extensions.embeddings.row_state_dicts import module_state
+from paceline.extensions.embeddings.serving import TableModule, export_model, open_table
 from paceline.extensions.embeddings.table_spec import DISTINCT_IDS, TableSpec, parse_expiry
 from paceline.extensions.embeddings.unique_ids import with_places
 from paceline.extensions.embeddings.window_weight import WindowWeight
 
 
-class Embedding(nn.Module):
+class Embedding(TableModule):
     """Maps ids to trained vectors, like ``nn.Embedding`` with a row for every 64-bit integer.
 
     A row takes memory once it has been trained. Until then its values are random in [-scale, scale), the same at each
@@ -39,8 +40,6 @@ class Embedding(nn.Module):
     ``expire``: a number of steps, or a time such as "30 days". A row that training has not used for that long is reset
     to its untrained values, and its space is reused.
     """
-
-    weight: nn.Parameter
 
     def __init__(
         self,
@@ -114,8 +113,6 @@ class Embedding(nn.Module):
 
     def export(self, path: str | os.PathLike[str]) -> None:
         """Streams the ids, rows, occurrence counts and times of last use to a safetensors file. Raises HostError."""
-        from paceline.extensions.embeddings.serving import export_model  # imported here to avoid a circular import
-
         export_model(self, path)
 
     @classmethod
@@ -124,8 +121,6 @@ class Embedding(nn.Module):
 
         ``table``: its name in the model, if the file has several. ``options``: ``padding_idx``, ``dtype``, and for an
         ``EmbeddingBag`` ``mode`` and ``include_last_offset``; by default those in the file."""
-        from paceline.extensions.embeddings.serving import open_table
-
         return open_table(cls, path, table, options)
 
     def extra_repr(self) -> str:
@@ -228,6 +223,8 @@ class EmbeddingBag(Embedding):
 
     ``mode``: "mean", "sum" or "max". Ids equal to ``padding_idx`` do not count.
     """
+
+    _is_bag = True
 
     def __init__(
         self,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -13,12 +13,22 @@ from torch import Tensor, nn
 from paceline.core.checkpoint import safetensors
 from paceline.core.params.flat_layout import dtype_name, is_remote
 from paceline.errors import ConfigError
-from paceline.extensions.embeddings.embedding_modules import Embedding, EmbeddingBag
+from paceline.extensions.embeddings.active_rows import ActiveRows
 from paceline.extensions.embeddings.export_file import LookupOptions, bytes_of, write_export
 from paceline.extensions.embeddings.mapped_rows import MappedExport, MappedRows, copy_of
 
 _Model = TypeVar("_Model", bound=nn.Module)
-_Table = TypeVar("_Table", bound=Embedding)
+_Table = TypeVar("_Table", bound="TableModule")
+
+
+class TableModule(nn.Module):
+    """The base class of ``Embedding`` and ``EmbeddingBag``, by which an export finds a model's tables."""
+
+    _is_bag: ClassVar[bool] = False  # True if the module pools rows, and has ``mode`` and ``include_last_offset``
+    weight: nn.Parameter
+    embedding_dim: int
+    padding_idx: int | None
+    window: ActiveRows
 
 
 def export_model(model: nn.Module, path: str | os.PathLike[str]) -> None:
@@ -73,7 +83,7 @@ def open_table(kind: type[_Table], path: str | os.PathLike[str], name: str | Non
         )
     rows = tables[name]
     options: dict[str, Any] = {"padding_idx": rows.options.padding_idx, "dtype": getattr(torch, rows.spec.dtype)}
-    if issubclass(kind, EmbeddingBag):
+    if kind._is_bag:
         options |= {"mode": rows.options.mode, "include_last_offset": rows.options.include_last_offset}
         if given.get("mode", rows.options.mode) is None:
             raise ConfigError(f"{path} does not say how to pool the rows", fix='EmbeddingBag.open(path, mode="mean")')
@@ -83,7 +93,7 @@ def open_table(kind: type[_Table], path: str | os.PathLike[str], name: str | Non
     return table.eval()
 
 
-def _serve(table: Embedding, rows: MappedRows) -> None:
+def _serve(table: TableModule, rows: MappedRows) -> None:
     window = table.window
 
     def refuse_training(ids: Tensor) -> None:
@@ -115,8 +125,8 @@ def _check_fit(path: str | os.PathLike[str], wanted: Mapping[str, str], found: M
         )
 
 
-def _tables(model: nn.Module) -> dict[str, Embedding]:
-    return {name: module for name, module in model.named_modules() if isinstance(module, Embedding)}
+def _tables(model: nn.Module) -> dict[str, TableModule]:
+    return {name: module for name, module in model.named_modules() if isinstance(module, TableModule)}
 
 
 def _dense(model: nn.Module) -> dict[str, Tensor]:
@@ -139,8 +149,8 @@ def _stored(name: str, tensor: Any) -> safetensors.Tensor:
     return safetensors.Tensor(dtype_name(values.dtype, name), tuple(values.shape), bytes_of(values))
 
 
-def _options(table: Embedding) -> LookupOptions:
+def _options(table: TableModule) -> LookupOptions:
     padding = None if table.padding_idx is None else (int(table.padding_idx) + 2**63) % 2**64 - 2**63
-    if isinstance(table, EmbeddingBag):
+    if table._is_bag:
         return LookupOptions(padding, table.mode, bool(table.include_last_offset))  # type: ignore[arg-type]
     return LookupOptions(padding)

@@ -15,7 +15,8 @@ import torch
 
 from paceline.core.exchange.clip_coef import ClippingFactor
 from paceline.core.exchange.replica import Replica
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.run_state import RunState
 from paceline.hosts.allreduce.gradient_buckets import ALL, ANEW, EarlyBuckets, buckets
 from paceline.hosts.allreduce.multi_host_push import MultiHostPusher

@@ -17,7 +17,8 @@ from torch import optim
 
 from paceline.core.exchange.shard_updater import ShardUpdater
 from paceline.core.exchange.shards import Shards, counting
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec, by_place, size_bytes
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory, by_place, size_bytes
 from paceline.core.memory.worker_slot import Slot
 from paceline.core.params import compiled
 from paceline.core.params.flat_layout import FlatLayout

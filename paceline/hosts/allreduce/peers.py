@@ -11,21 +11,17 @@ import math
 import time
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from paceline.errors import HostError
 from paceline.hosts.allreduce.mirror import arithmetic
 from paceline.hosts.allreduce.topology import Topology
 from paceline.network.connect import connect
-from paceline.network.link import Link
-from paceline.network.link_events import Event, LinkClosed, LinkEnded, PeerConnected, Received
+from paceline.network.link import Event, Link, LinkClosed, LinkEnded, PeerConnected, Received
 from paceline.network.listener import Listener
 from paceline.network.tensor_inbox import Bundle
 from paceline.protocol.hosts import reduce_scatter
 from paceline.protocol.hosts.link_session import InvalidMessage, Peer
-
-if TYPE_CHECKING:
-    from paceline.hosts.allreduce.reducers import Reducers
 
 _MEET_S = 20.0
 _LOOK_S = 0.01
@@ -33,6 +29,16 @@ _LEAVE_S = 2.0
 _LAST_S = 10.0  # after one host closes its connection, the others have this long to finish the step's messages
 ROLE = "peer"
 NOT_ONE = "- 0 -"  # published instead of an address by a worker that does not average with other hosts
+
+
+class PeerListener(Protocol):
+    """Receives the peers' messages for one optimizer. ``Reducers`` implements it, and documents the methods."""
+
+    def place(self, sender: int, message: Any, size_bytes: int) -> memoryview | None: ...
+
+    def heard(self, sender: int, message: Any, size_bytes: int) -> None: ...
+
+    def changed(self) -> None: ...
 
 
 class PeerSender:
@@ -82,7 +88,7 @@ class Peers:
         after = leads.index(rank) + 1
         self.others = leads[after:] + leads[: after - 1]  # rotated, so that not all workers send to the same host first
         self._links: dict[int, Link] = {}
-        self._reducers: dict[int, Reducers] = {}  # optimizer index -> its all-reduce
+        self._reducers: dict[int, PeerListener] = {}  # optimizer index -> its all-reduce
         self.sent_bytes = 0
         self._first_end_s = math.inf  # monotonic time at which the first connection to another host ended
         self._end = dataclasses.replace(
@@ -136,7 +142,7 @@ class Peers:
         is_late = time.monotonic() > self._first_end_s + _LAST_S
         return self.has_lost_one or is_late or any(host in gone for host in hosts)
 
-    def add(self, dist_optimizer: int, reducers: Reducers) -> None:
+    def add(self, dist_optimizer: int, reducers: PeerListener) -> None:
         self._reducers[dist_optimizer] = reducers
 
     def send(self, other: int, message: reduce_scatter.ReducerMessage, payload: memoryview | None = None) -> None:

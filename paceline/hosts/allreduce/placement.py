@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from paceline.config import Job
-from paceline.core.memory.optimizer_memory import OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.params.average import WIDE
 from paceline.core.params.flat_layout import vector_dtype
 from paceline.hosts.allreduce.topology import Topology

@@ -21,8 +21,7 @@ from paceline.core.params.flat_layout import FlatLayout, vector_dtype
 from paceline.hosts.allreduce.allreduce_interface import AllReduce
 from paceline.hosts.allreduce.bucket_publisher import Ready
 from paceline.hosts.allreduce.gradient_buckets import ALL, ANEW, Bucket
-from paceline.network.link import Link
-from paceline.network.link_events import LinkEnded
+from paceline.network.link import Link, LinkEnded
 from paceline.network.tensor_inbox import CoalescingSender
 
 _LOOK_S = 0.5

@@ -1,1 +1,1 @@
-"""Codecs that compress gradients before they are sent to another host. codec.py lists them."""
+"""Codecs that compress gradients before they are sent to another host. codec_registry.py lists them."""

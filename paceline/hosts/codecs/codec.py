@@ -1,4 +1,4 @@
-"""The interface of codecs, which compress gradients, and the list of all codecs.
+"""The interface of codecs, which compress gradients.
 
     gradient + last step's encoding error --encode--> bytes --network--> decode --> average
                         ^------- this step's encoding error (``Feedback``)
@@ -74,11 +74,3 @@ class Feedback:
         if self.number == number:
             self.left, self._next = self._next, self.left
             self.number = 0
-
-
-def make(name: str) -> Codec | None:
-    """Returns the codec with this ``--codec`` name; None for "none"."""
-    from paceline.hosts.codecs.integers import Int2, Int4, Int8
-
-    kinds: dict[str, type[Codec]] = {"bf16": Bf16, "int8": Int8, "int4": Int4, "int2": Int2}
-    return kinds[name]() if name in kinds else None

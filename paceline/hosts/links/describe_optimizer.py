@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 from torch import optim
 
-from paceline.core.memory.optimizer_memory import OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.params import optimizers
 from paceline.core.params.flat_layout import trained_by
 from paceline.errors import ConfigError

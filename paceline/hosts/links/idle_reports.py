@@ -12,8 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from paceline.hosts.links.worker_link import ProxyChannel
-from paceline.network.link import Link
-from paceline.network.link_events import LinkEnded
+from paceline.network.link import Link, LinkEnded
 from paceline.protocol.hosts.remote_messages import IdleReport
 from paceline.system.process_stats import Activity, activity
 

@@ -13,8 +13,7 @@ from typing import Any, NoReturn, TypeAlias
 
 import torch
 
-from paceline.network.link import Link
-from paceline.network.link_events import Event, LinkClosed, LinkEnded, Received
+from paceline.network.link import Event, Link, LinkClosed, LinkEnded, Received
 from paceline.network.tensor_inbox import TensorInbox, send, send_document
 from paceline.protocol.hosts import mirror_messages, remote_messages
 

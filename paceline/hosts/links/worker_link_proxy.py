@@ -16,10 +16,10 @@ from paceline.errors import ConfigError, WorkersLost
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.hosts.links.worker_link import Asked
 from paceline.network.job_key import JobKey
-from paceline.network.link import Link
-from paceline.network.link_events import (
+from paceline.network.link import (
     Disconnected,
     Event,
+    Link,
     LinkClosed,
     LinkEnded,
     LinkSettings,

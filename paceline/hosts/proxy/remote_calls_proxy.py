@@ -34,7 +34,7 @@ from paceline.hosts.proxy.remote_final_weights_proxy import write_final_weights
 from paceline.hosts.proxy.remote_parameters_proxy import ProxyOptimizer, fetch_initial_values, wrap
 from paceline.hosts.proxy.remote_store_proxy import ProxyStore
 from paceline.hosts.servers.remote_server_proxy import addresses
-from paceline.network.link_events import LinkEnded
+from paceline.network.link import LinkEnded
 from paceline.network.tensor_inbox import send
 from paceline.protocol import messages
 from paceline.protocol.applied_steps import RecentSteps

@@ -16,7 +16,7 @@ from paceline.errors import ConfigError
 from paceline.hosts.allreduce.compressed_push_pull import CoordinatorCompressor
 from paceline.hosts.allreduce.gradient_buckets import buckets
 from paceline.hosts.allreduce.reducers import is_for_all
-from paceline.hosts.codecs import codec
+from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.worker_link_proxy import ProxyConnection
 from paceline.hosts.proxy.host_aggregation_proxy import HostPush, ReceivedPush, leave
 from paceline.hosts.servers.server_sharding import whole
@@ -45,7 +45,7 @@ class ProxyGradients:
         self._is_sync = job.pace.averages_gradients
         in_slot = self._is_sync or self.is_spread
         self._received = ReceivedGradients(self._inbox, index, self._table, self._slot, in_slot=in_slot)
-        self._codec = codec.make(job.codec)
+        self._codec = codec_registry.make(job.codec)
         self._coded: CoordinatorCompressor | None = None  # compresses parameters for the worker; None: no compression
         self._use_codec()
         self._sent_bytes = 0

@@ -29,7 +29,7 @@ from paceline.hosts.proxy.host_aggregation_proxy import leave
 from paceline.hosts.proxy.remote_gradients_proxy import ProxyGradients
 from paceline.hosts.proxy.standby_checkpoint_proxy import Positions
 from paceline.hosts.servers.server_sharding import send_span
-from paceline.network.link_events import LinkEnded
+from paceline.network.link import LinkEnded
 from paceline.network.tensor_inbox import send, send_document
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import Call, Calls, SharedOptimizer

@@ -39,8 +39,7 @@ from paceline.hosts.proxy.remote_calls_proxy import Proxy
 from paceline.hosts.proxy.remote_epochs_proxy import ProxyBuffers
 from paceline.hosts.remote.adopted_worker import guard, may_settle, prepare_to_leave
 from paceline.network.job_key import JobKey, job_key
-from paceline.network.link import Link
-from paceline.network.link_events import PeerConnected
+from paceline.network.link import Link, PeerConnected
 from paceline.network.tensor_inbox import TensorInbox, send_packed
 from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages

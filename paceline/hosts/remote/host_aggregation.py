@@ -23,10 +23,10 @@ from paceline.hosts.allreduce.placement import Placement
 from paceline.hosts.allreduce.reducers import Reducers, is_for_all
 from paceline.hosts.allreduce.send_buffer import SendBuffer
 from paceline.hosts.allreduce.topology import Topology
-from paceline.hosts.codecs import codec
+from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.worker_link import ProxyChannel
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
-from paceline.network.link_events import LinkEnded
+from paceline.network.link import LinkEnded
 from paceline.protocol.hosts import mirror_messages
 from paceline.protocol.hosts.rpc_methods import Calls
 from paceline.protocol.sync_steps import NEVER
@@ -59,7 +59,7 @@ class RemoteHost:
 
         ``told``: the coordinator's description of its host, from the worker's first call.
         """
-        self._codec = codec.make(job.codec)
+        self._codec = codec_registry.make(job.codec)
         self._placement = Placement(
             job,
             self._around,

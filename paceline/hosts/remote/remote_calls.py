@@ -23,7 +23,7 @@ from paceline.hosts.remote.remote_epochs import LastDecided
 from paceline.hosts.remote.remote_final_weights import show_weights
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.hosts.remote.standby_checkpoint import StandbyCheckpointer
-from paceline.network.link_events import Received
+from paceline.network.link import Received
 from paceline.network.tensor_inbox import CoalescingSender, send_packed
 from paceline.protocol import messages
 from paceline.protocol.hosts import mirror_messages, remote_messages

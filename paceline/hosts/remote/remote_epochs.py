@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from paceline.config import Job
 from paceline.core.data.load_balancing import Cuts, SizesOf
 from paceline.protocol.hosts import remote_messages
+from paceline.protocol.hosts.remote_messages import Status
 from paceline.protocol.hosts.rpc_methods import Calls
 from paceline.protocol.sharding import ShardAssignment
 
-if TYPE_CHECKING:
-    from paceline.hosts.remote.remote_runtime import RemoteRuntime
+
+class StatusSource(Protocol):
+    """The part of ``RemoteRuntime`` that ``LastDecided`` uses."""
+
+    job: Job
+    status: Status
+    proxy: Calls
+
+    @property
+    def finished(self) -> bool: ...
 
 
 class LastDecided:
@@ -22,7 +32,7 @@ class LastDecided:
     Implements ``LoopState`` (``core/epochs/script_loops.py``).
     """
 
-    def __init__(self, runtime: RemoteRuntime) -> None:
+    def __init__(self, runtime: StatusSource) -> None:
         self._runtime = runtime
         self._epochs: list[int] = []
         self._verdicts: dict[int, bool] = {}

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import msgspec
 import torch
 from torch import optim
 
+from paceline.config import Job
 from paceline.core.exchange.clip_coef import ClippingFactor
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.exchange.replica import PrivateGradient
@@ -25,15 +26,23 @@ from paceline.hosts.allreduce.gradient_buckets import Bucket, EarlyBuckets, buck
 from paceline.hosts.allreduce.mirror import HostMirror
 from paceline.hosts.allreduce.placement import has_tables
 from paceline.hosts.allreduce.sparse_allgather import lay_rows, written_of
+from paceline.hosts.links.worker_link import ProxyChannel
 from paceline.hosts.servers.server_links import ShardedPushPull
-from paceline.network.link_events import LinkEnded
-from paceline.network.tensor_inbox import send_range
+from paceline.network.link import LinkEnded
+from paceline.network.tensor_inbox import CoalescingSender, send_range
 from paceline.protocol.hosts.rpc_methods import Notes, Pushed
 
-if TYPE_CHECKING:
-    from paceline.hosts.remote.remote_runtime import RemoteRuntime
-
 Outgoing: TypeAlias = tuple[str, torch.Tensor, int, int]  # (name, tensor, start, stop): sends values ``[start, stop)``
+
+
+class RpcEndpoint(Protocol):
+    """The part of ``RpcClient`` that a remote worker's optimizers use."""
+
+    job: Job
+    rank: int
+    line: ProxyChannel
+    letters: CoalescingSender
+    is_from_afar: bool
 
 
 class RemoteGradients(DistOptimizerBase):
@@ -43,7 +52,12 @@ class RemoteGradients(DistOptimizerBase):
     ready: Ready
 
     def __init__(
-        self, runtime: RemoteRuntime, optimizer: optim.Optimizer, names: dict[int, str], with_rows: set[int], index: int
+        self,
+        runtime: RpcEndpoint,
+        optimizer: optim.Optimizer,
+        names: dict[int, str],
+        with_rows: set[int],
+        index: int,
     ) -> None:
         job = runtime.job
         super().__init__(optimizer, names, with_rows, job, job.pace)

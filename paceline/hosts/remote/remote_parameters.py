@@ -6,7 +6,7 @@ new parameters <-- remote_parameters.py <-- link <-- remote_parameters_proxy.py
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import torch
@@ -15,7 +15,8 @@ from torch import optim
 from paceline.core.exchange.clip_coef import ClippingFactor
 from paceline.core.exchange.local_sgd import make_inner
 from paceline.core.exchange.replica import Replica
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.params import optimizers
 from paceline.core.params.flat_layout import checksum
 from paceline.core.params.sparse_gradients import check_numbers
@@ -25,14 +26,11 @@ from paceline.hosts.allreduce.compressed_push_pull import WorkerCompressor
 from paceline.hosts.allreduce.gradient_buckets import Bucket, buckets
 from paceline.hosts.allreduce.mirror import HostMirror, Mirror
 from paceline.hosts.allreduce.send_buffer import SharedReduce
-from paceline.hosts.codecs import codec
+from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.describe_optimizer import check_rebuildable
-from paceline.hosts.remote.remote_gradients import RemoteGradients
+from paceline.hosts.remote.remote_gradients import RemoteGradients, RpcEndpoint
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.system.map_via_proc import borrow
-
-if TYPE_CHECKING:
-    from paceline.hosts.remote.remote_runtime import RemoteRuntime
 
 
 class RemoteOptimizer(RemoteGradients):
@@ -40,11 +38,16 @@ class RemoteOptimizer(RemoteGradients):
     private, or the coordinator's shared memory, or a copy of the parameters that this host updates itself."""
 
     def __init__(
-        self, runtime: RemoteRuntime, optimizer: optim.Optimizer, names: dict[int, str], with_rows: set[int], index: int
+        self,
+        runtime: RpcEndpoint,
+        optimizer: optim.Optimizer,
+        names: dict[int, str],
+        with_rows: set[int],
+        index: int,
     ) -> None:
         check_rebuildable(optimizer)
         super().__init__(runtime, optimizer, names, with_rows, index)
-        self._is_from_afar, self._codec = runtime.is_from_afar, codec.make(runtime.job.codec)
+        self._is_from_afar, self._codec = runtime.is_from_afar, codec_registry.make(runtime.job.codec)
         self.mirror: Mirror | None = None
         self.loads = 0  # how often the script has loaded parameters since they were last sent to all workers
         # Checksums of the parameters from before the script loaded new ones. None if no load is waiting to be shared.

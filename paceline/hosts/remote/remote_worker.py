@@ -12,7 +12,7 @@ from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.core.worker.worker import Worker
 from paceline.hosts.remote.remote_runtime import RemoteRuntime
 from paceline.hosts.remote.standby_checkpoint import StandbyCheckpointer
-from paceline.network.link_events import LinkEnded
+from paceline.network.link import LinkEnded
 from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
 

@@ -15,7 +15,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 import msgspec
 import torch
@@ -23,24 +23,32 @@ import torch
 from paceline.core.checkpoint import snapshot
 from paceline.core.checkpoint.checkpoints import Checkpoints
 from paceline.core.checkpoint.safetensors import Tensor
-from paceline.core.checkpoint.script_state import random_states
+from paceline.core.checkpoint.script_state import ScriptState, random_states
 from paceline.core.epochs import reduce_history
 from paceline.core.params.flat_layout import dtype_name
 from paceline.core.params.packing import Tensors, pack
 from paceline.core.process.file_snapshot import DOCUMENT, FileSnapshot
 from paceline.errors import ConfigError, HostError
-from paceline.hosts.links.worker_link import STOPPED
+from paceline.hosts.allreduce.mirror import Mirror
+from paceline.hosts.links.worker_link import STOPPED, ProxyChannel
+from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.protocol.hosts import mirror_messages
-
-if TYPE_CHECKING:
-    from paceline.hosts.allreduce.mirror import Mirror
-    from paceline.hosts.remote.remote_calls import RpcClient
 
 _STEP_BOUNDARY_S = 5.0  # how long to wait for the script to get from ``optimizer.step()`` to the next batch
 _LOOK_S = 0.02
 _NO_MIRROR = "gradients went through the coordinator, so only that machine had the optimizer's state"
 _ROWS = "a part of the embeddings' rows was on the lost machine"
 _BEHIND = "this machine's copy of the parameters was not at the last step"
+
+
+class StandbyRuntime(Protocol):
+    """The part of ``RpcClient`` that ``StandbyCheckpointer`` uses."""
+
+    line: ProxyChannel
+    keeper: ScriptState
+    dist_optimizers: list[RemoteOptimizer]
+
+    def end_step(self, step: int) -> None: ...
 
 
 class StandbyCheckpointer:
@@ -50,7 +58,7 @@ class StandbyCheckpointer:
     with an empty line on success, else with the reason, and then exits.
     """
 
-    def __init__(self, runtime: RpcClient, agent: socket.socket, files: FileSnapshot) -> None:
+    def __init__(self, runtime: StandbyRuntime, agent: socket.socket, files: FileSnapshot) -> None:
         self._runtime, self._agent, self._files = runtime, agent, files.without_contents()
         # The position in the data after the last step applied here.
         self._position: mirror_messages.Position | None = None

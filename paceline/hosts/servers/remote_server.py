@@ -29,8 +29,7 @@ from paceline.hosts.servers.server_optimizer import ServerOptimizer
 from paceline.hosts.servers.server_sharding import send_parameters, send_state
 from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
-from paceline.network.link import Link
-from paceline.network.link_events import Event, LinkClosed, LinkEnded, PeerConnected, Received
+from paceline.network.link import Event, Link, LinkClosed, LinkEnded, PeerConnected, Received
 from paceline.network.listener import Listener
 from paceline.network.tensor_inbox import TensorInbox, tensor_link_settings
 from paceline.paces import MAX_WORKERS

@@ -33,8 +33,7 @@ from paceline.hosts.links.worker_link_proxy import listening, next_event, report
 from paceline.hosts.servers.remote_server import ROLE
 from paceline.hosts.servers.server_sharding import send_parameters, send_state, whole
 from paceline.network.job_key import JobKey, job_key
-from paceline.network.link import Link
-from paceline.network.link_events import Event, LinkClosed, LinkEnded, PeerConnected, Received
+from paceline.network.link import Event, Link, LinkClosed, LinkEnded, PeerConnected, Received
 from paceline.network.tensor_inbox import TensorInbox
 from paceline.protocol import messages
 from paceline.protocol.hosts import server_ranges

@@ -15,7 +15,8 @@ from typing import Any
 
 import torch
 
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.worker_slot import Slot
 from paceline.core.params.average import Vectors
 from paceline.errors import HostError
@@ -26,8 +27,7 @@ from paceline.hosts.codecs.codec import Codec
 from paceline.hosts.servers.remote_server import ROLE
 from paceline.hosts.servers.server_sharding import parts, whole
 from paceline.network.connect import connect
-from paceline.network.link import Link
-from paceline.network.link_events import Event, LinkClosed, LinkEnded, Received
+from paceline.network.link import Event, Link, LinkClosed, LinkEnded, Received
 from paceline.network.tensor_inbox import TensorInbox, send, send_range
 from paceline.protocol.hosts import remote_messages, server_ranges
 from paceline.protocol.hosts.link_session import InvalidMessage

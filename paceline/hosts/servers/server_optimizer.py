@@ -13,7 +13,8 @@ import torch
 from paceline.config import CODECS
 from paceline.core.exchange.shard_updater import LogApplier, ShardUpdater
 from paceline.core.exchange.shards import Shards, counting
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec, size_bytes
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory, size_bytes
 from paceline.core.params import optimizers, sparse_gradients
 from paceline.core.params.average import Vectors
 from paceline.errors import ConfigError, HostError
@@ -21,7 +22,7 @@ from paceline.hosts.allreduce.compressed_push_pull import CoordinatorCompressor
 from paceline.hosts.allreduce.gradient_buckets import buckets
 from paceline.hosts.allreduce.mirror import note
 from paceline.hosts.allreduce.multi_host_push import by_host
-from paceline.hosts.codecs.codec import make
+from paceline.hosts.codecs.codec_registry import make
 from paceline.hosts.servers.server_sharding import parts, send_rows, send_span
 from paceline.network.link import Link
 from paceline.network.tensor_inbox import TensorInbox, send

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.params.average import Vectors, spans_of
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.hosts.allreduce.gradient_buckets import Bucket

@@ -23,8 +23,7 @@ from paceline.core.checkpoint.checkpoints import Checkpoints, step_of
 from paceline.core.epochs import epoch_hashes, reduce_history
 from paceline.core.launcher.run_files import replace_file
 from paceline.errors import PacelineError
-from paceline.network.link import Link
-from paceline.network.link_events import Event, LinkEnded, Received
+from paceline.network.link import Event, Link, LinkEnded, Received
 from paceline.protocol.hosts.link_session import InvalidMessage
 from paceline.protocol.messages import Number
 from paceline.starters.copies.variable_copies import VariablesPiece, VariablesRanks, VariablesReceiver, VariablesSender

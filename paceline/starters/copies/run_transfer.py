@@ -20,10 +20,10 @@ import msgspec
 
 from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.network.job_key import JobKey
-from paceline.network.link import Link
-from paceline.network.link_events import (
+from paceline.network.link import (
     Disconnected,
     Event,
+    Link,
     LinkClosed,
     LinkEnded,
     LinkSettings,

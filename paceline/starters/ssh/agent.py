@@ -36,8 +36,7 @@ from paceline.core.process.process_config import decode_job
 from paceline.core.variables import variable_files
 from paceline.errors import HostError, PacelineError, warning
 from paceline.events import Summary, read_records
-from paceline.network.link import Link
-from paceline.network.link_events import Event, PeerConnected, Received
+from paceline.network.link import Event, Link, PeerConnected, Received
 from paceline.protocol import messages
 from paceline.protocol.hosts.leader_election import NO_COPY, LeaderElection
 from paceline.run_lock import COORDINATOR, agent_directory, is_locked, locked

@@ -11,8 +11,7 @@ import msgspec
 
 from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
-from paceline.network.link import Link
-from paceline.network.link_events import Event, LinkClosed, LinkSettings, PeerConnected, Received
+from paceline.network.link import Event, Link, LinkClosed, LinkSettings, PeerConnected, Received
 from paceline.network.listener import Listener
 from paceline.network.tls import Credentials
 from paceline.protocol.hosts.link_session import LinkLimits, Peer

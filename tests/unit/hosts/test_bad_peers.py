@@ -20,7 +20,7 @@ from paceline.core.params.packing import unpack
 from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.hosts.allreduce.peers import ROLE, Peers
 from paceline.hosts.links.rebuild_optimizer import make
-from paceline.network.link_events import PeerConnected
+from paceline.network.link import PeerConnected
 from paceline.network.tensor_inbox import TensorInbox, send, without_values
 from paceline.protocol.hosts import mirror_messages, reduce_scatter, remote_messages
 from paceline.protocol.hosts.link_session import InvalidMessage, Peer

@@ -21,7 +21,7 @@ from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.hosts.links.worker_link import STOPPED, ProxyChannel, RankInUseError
 from paceline.hosts.proxy.remote_worker_proxy import run_proxy
 from paceline.network.connect import connect
-from paceline.network.link_events import LinkClosed, LinkSettings
+from paceline.network.link import LinkClosed, LinkSettings
 from paceline.network.listener import hold
 from paceline.network.tensor_inbox import PATIENCE
 from paceline.protocol.hosts import remote_messages

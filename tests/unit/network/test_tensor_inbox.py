@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from paceline.network import tensor_inbox
-from paceline.network.link_events import Received
+from paceline.network.link import Received
 from paceline.network.tensor_bytes import as_bytes
 from paceline.network.tensor_inbox import CoalescingSender, TensorInbox
 from paceline.protocol.hosts import remote_messages

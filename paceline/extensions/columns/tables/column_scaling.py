@@ -4,10 +4,10 @@ saved with the model's weights, so that later tables are converted in the same w
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,8 +17,17 @@ from paceline.core.checkpoint.saved_scalings import read_scalings
 from paceline.core.process import table_scalings
 from paceline.errors import ConfigError
 
-if TYPE_CHECKING:
-    from paceline.extensions.columns.tables.loaded_table import Table
+
+class ColumnSource(Protocol):
+    """The part of ``Table`` that a scaling reads."""
+
+    names: list[str]
+
+    def __len__(self) -> int: ...
+
+    def floats(self, name: str) -> NDArray[np.float64]: ...
+
+    def texts(self, name: str, *, known: Collection[str] = ()) -> tuple[list[str], NDArray[np.int64]]: ...
 
 
 class Scaling(dict[str, list[Any]]):
@@ -47,7 +56,7 @@ class Scaling(dict[str, list[Any]]):
             )
         return cls(found[0])
 
-    def __call__(self, table: Table) -> NDArray[np.float32]:
+    def __call__(self, table: ColumnSource) -> NDArray[np.float32]:
         """Returns the model inputs as float32 [rows, inputs]: standardized numbers, one-hot categories, then 0/1 flags
         for missing numbers.
 
@@ -70,7 +79,7 @@ class Scaling(dict[str, list[Any]]):
                 warnings.warn(f"{missing.sum():,} values of {name!r} are missing, none was at fit()", stacklevel=2)
         return np.stack([*inputs, *absent], axis=1).astype(np.float32)
 
-    def places(self, table: Table, name: str) -> NDArray[np.int64]:
+    def places(self, table: ColumnSource, name: str) -> NDArray[np.int64]:
         """Returns each row's category index in column ``name``, for ``nn.Embedding``. Known categories count from 1; a
         missing or unknown category is 0."""
         known = {text: place for place, text in enumerate(self[name], 1)}
@@ -81,7 +90,9 @@ class Scaling(dict[str, list[Any]]):
         return np.array([*(known.get(text, 0) for text in texts), 0])[places]
 
 
-def fit(table: Table, names: Sequence[str], categories: Sequence[str], rows: NDArray[np.bool_] | None) -> Scaling:
+def fit(
+    table: ColumnSource, names: Sequence[str], categories: Sequence[str], rows: NDArray[np.bool_] | None
+) -> Scaling:
     """Returns the normalization of the columns: the one saved with the run's initial weights, if there is one.
     Otherwise computes it from the rows where ``rows`` is True."""
     chosen = np.ones(len(table), bool) if rows is None else np.asarray(rows)
@@ -92,7 +103,7 @@ def fit(table: Table, names: Sequence[str], categories: Sequence[str], rows: NDA
     return Scaling(table_scalings.keep([*names, *categories], lambda: _find(table, names, categories, chosen)))
 
 
-def _find(table: Table, names: Sequence[str], categories: Sequence[str], chosen: NDArray[np.bool_]) -> Scaling:
+def _find(table: ColumnSource, names: Sequence[str], categories: Sequence[str], chosen: NDArray[np.bool_]) -> Scaling:
     scaling = Scaling()
     for name in names:
         values = table.floats(name)

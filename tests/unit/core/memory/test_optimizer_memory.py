@@ -14,7 +14,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paceline.core.memory.optimizer_memory import OptimizerMemory, OptimizerSpec, size_bytes
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.memory.optimizer_memory import OptimizerMemory, size_bytes
 from paceline.core.memory.worker_slot import Slot
 from paceline.core.params.flat_layout import DTYPES
 from paceline.core.params.optimizers import StateItem

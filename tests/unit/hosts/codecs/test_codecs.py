@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from paceline.config import CODECS
 from paceline.hosts.codecs import integers
-from paceline.hosts.codecs.codec import Codec, Feedback, make
+from paceline.hosts.codecs.codec import Codec, Feedback
+from paceline.hosts.codecs.codec_registry import make
 from paceline.hosts.codecs.integers import BLOCK, LARGE, SMALL
 
 NAMES = [name for name in CODECS if name != "none"]

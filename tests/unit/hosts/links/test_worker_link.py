@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from paceline.hosts.links.worker_link import Asked, ProxyChannel
-from paceline.network.link_events import Received
+from paceline.network.link import Received
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.mirror_messages import ApplyStep
 

@@ -14,7 +14,7 @@ from paceline.config import Job
 from paceline.errors import ConfigError, HostError, PacelineError, kind_of
 from paceline.hosts.servers import spec_checks
 from paceline.hosts.servers.remote_server_proxy import _Proxy
-from paceline.network.link_events import PeerConnected, Received
+from paceline.network.link import PeerConnected, Received
 from paceline.protocol import messages
 from paceline.protocol.frame import FrameError
 from paceline.protocol.hosts import mirror_messages, remote_messages, server_ranges
