@@ -5,6 +5,7 @@ Does not import torch, which processes that only start a run do not need.
 
 from __future__ import annotations
 
+import os
 import secrets
 import socket
 import subprocess
@@ -12,7 +13,6 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import IO, Any
 
 import msgspec
@@ -21,7 +21,8 @@ from paceline.config import Job
 from paceline.errors import ConfigError
 from paceline.network.job_key import FILE_VARIABLE, KEY_BYTES, VARIABLE
 from paceline.network.listener import hold
-from paceline.starters.ssh.ssh_hosts import in_any_shell
+from paceline.starters.shell_quoting import in_any_shell
+from paceline.system.spawn import python_command
 
 
 def hold_ports(host: str, job: Job) -> list[socket.socket]:
@@ -88,6 +89,15 @@ def is_insecure(environment: Mapping[str, str]) -> bool:
     return insecure
 
 
+def serve_store(host: str) -> Any:
+    """Serves a torch TCPStore, through which the run's processes find each other."""
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # else torch warns about IP addresses without a hostname
+    from torch.distributed import TCPStore  # type: ignore[attr-defined]
+
+    sock = hold(host)
+    return TCPStore(host, sock.getsockname()[1], is_master=True, wait_for_workers=False, master_listen_fd=sock.detach())
+
+
 def start_process(
     module: str,
     order: Any,
@@ -101,9 +111,7 @@ def start_process(
     ``over``: an ssh command prefix, to start the process on another host. ``python``: the command that starts Python.
     ``options``: arguments for Popen.
     """
-    root = str(Path(__file__).resolve().parents[2])
-    code = f"import sys; sys.path.append({root!r}); from {module} import main; main{arguments}"
-    command = [*python, "-P", "-c", code]
+    command = python_command(module, "main", *arguments, python=python)
     process = subprocess.Popen([*over, in_any_shell(*command)] if over else command, stdin=subprocess.PIPE, **options)
     assert process.stdin is not None
     # An order with the user's files does not fit into the pipe, and the process may read it only a minute later.
