@@ -116,7 +116,9 @@ def test_they_are_one_process_and_send_rows(
     runner: Runner, several: tuple[Host, ...], places: tuple[int, ...], kind: str
 ) -> None:
     runner.write("train.py", TRAIN.replace("KIND", kind))
-    ended = [running.end() for running in reversed(start(runner, several, places, "train.py", "many"))]
+    # Snapshots of the scripts' variables would count as sent, too.
+    started = start(runner, several, places, "train.py", "many", PACELINE_SAVE_VARIABLES="0")
+    ended = [running.end() for running in reversed(started)]
     assert [end.code for end in ended] == [0] * len(places), "".join(end.err for end in ended)
     runner.python("train.py", "one")
     one = json.loads((runner.folder / "one0.json").read_text())
